@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import functools
 import hashlib
 import os
 import re
@@ -126,6 +127,7 @@ class PublicIdentity:
         return f"{str(self)[: len(_PUBLIC_PREFIX) + _EXCERPT_CHARS]}…"
 
     @classmethod
+    @functools.lru_cache(maxsize=4096)  # each look at a roster parses all of its members
     def parse(cls, text: str) -> PublicIdentity:
         """The inverse of `str`. Raises IdentityError."""
         payload = _unpack(_PUBLIC_PREFIX, text, "a public identity")

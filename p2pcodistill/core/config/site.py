@@ -6,9 +6,9 @@ Subclasses add the tables of features, and override the properties by which a fe
 
 from __future__ import annotations
 
-import itertools
 import os
 import re
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
@@ -344,15 +344,18 @@ class CoreConfig(StrictModel):
         names = [peer.name for peer in self.peers]
         if self.name in names:
             raise ConfigError(f"the peer {self.name!r} has this site's own name: list only the other members")
-        for name in names:
-            if names.count(name) > 1:
+        for name, count in Counter(names).items():
+            if count > 1:
                 raise ConfigError(f"the peer {name!r} is listed twice")
-        known = [(peer.name, peer.identity) for peer in self.peers if peer.identity is not None]
-        for (name, identity), (other, its_identity) in itertools.combinations(known, 2):
-            if identity.has_key_of(its_identity):
-                raise ConfigError(
-                    f"the public identities of {name!r} and {other!r} have a key in common: ask each site for its own"
-                )
+        owners: dict[tuple[int, bytes], str] = {}  # by the kind of key, and the key
+        for peer in self.peers:
+            identity = peer.identity
+            for key in enumerate((identity.signing_key, identity.curve_key) if identity else ()):
+                if (name := owners.setdefault(key, peer.name)) != peer.name:
+                    raise ConfigError(
+                        f"the public identities of {name!r} and {peer.name!r} have a key in common: ask each site "
+                        "for its own"
+                    )
         listed_as = {"relay": self.relays, "revoked member": self.revoked, "retired member": self.retired}
         for kind, members in listed_as.items():
             if strangers := [name for name in members if name not in names]:

@@ -46,11 +46,13 @@ def main() -> None:
     if num_imported < len(imports):  # what that import has left behind cannot be undone
         command = [*sys.orig_argv[: -len(imports) - 1], "child", *imports[:num_imported]]
         os.execve(sys.executable, command, environment)
-    template_pid = os.getpid()
+    template_pid, imported = os.getpid(), startup.settle_imports()
+    gc.freeze()  # or the collector of each fork would search, and thereby copy, all that is imported
+    gc.enable()
     connection = server.serve()
     die_with_parent(template_pid)
     adopt_orphans()  # so that the template only inherits them when this fork ends
-    startup.run(connection, usual_path, num_threads)
+    startup.run(connection, usual_path, num_threads, imported)
 
 
 def _import(statements: Sequence[str]) -> tuple[int, int | None]:
@@ -72,8 +74,6 @@ def _import(statements: Sequence[str]) -> tuple[int, int | None]:
                 return number, None
             if num_threads is None and (num_threads := torch.get_num_threads()) > 1:
                 torch.set_num_threads(1)  # a fork would wait for ever for the threads of OpenMP's pool
-    gc.freeze()  # or the collector of each fork would search, and thereby copy, all that is imported
-    gc.enable()
     return len(statements), num_threads
 
 

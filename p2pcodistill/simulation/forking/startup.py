@@ -36,8 +36,17 @@ def path_without_pythonpath() -> list[str]:
     return [entry for entry in sys.path if entry not in own]
 
 
-def run(connection: socket.socket, usual_path: Sequence[str], num_threads: int | None) -> None:
-    """Become the process that `connection` requests. The template's torch would have used `num_threads`."""
+def settle_imports() -> frozenset[str]:
+    """In the template, after its imports: returns its modules. In a fork, this would copy 9 MB of shared pages."""
+    importlib.invalidate_caches()
+    return frozenset(sys.modules) - {"__main__", "__mp_main__"}
+
+
+def run(
+    connection: socket.socket, usual_path: Sequence[str], num_threads: int | None, imported: Collection[str]
+) -> None:
+    """Become the process that `connection` requests. The template has these `imported` modules, and its torch would have
+    used `num_threads`."""
     with connection:
         data, descriptors, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, MAX_DESCRIPTORS)
     if not data:  # the connection was only to start the imports
@@ -49,7 +58,7 @@ def run(connection: socket.socket, usual_path: Sequence[str], num_threads: int |
     if WHOLE_EXIT_VARIABLE in os.environ:
         atexit.register(gc.unfreeze)  # or Triton would report its frozen objects as leaks
     else:
-        atexit.register(_exit_quickly, statuses, {*sys.modules} - {"__main__", "__mp_main__"})
+        atexit.register(_exit_quickly, statuses, imported)
     try:
         _start_python(request["arguments"], usual_path)
         if request["prepare"] is not None:
@@ -99,7 +108,6 @@ def _start_python(arguments: Sequence[str], usual_path: Sequence[str]) -> None:
     sys.orig_argv = [sys.executable, *arguments]
     sys.argv = ["-m", *arguments[2:]] if is_module else [*arguments]
     sys.path[:] = dict.fromkeys([*_pythonpath(), *usual_path])
-    importlib.invalidate_caches()
     sys.modules.pop("sitecustomize", None)
     if PathFinder.find_spec("sitecustomize") is not None:
         importlib.import_module("sitecustomize")

@@ -15,7 +15,7 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 
 from p2pcodistill.simulation.forking.fork import Fork
-from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive, send
+from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive_turn, send
 
 LOOK_INTERVAL_S = 1.0
 
@@ -23,11 +23,14 @@ LOOK_INTERVAL_S = 1.0
 class ScriptLaunch:
     """One launch of a script. `start` forks it, given the descriptor of its connection, when its first turn has come.
 
-    While a turn lasts, `look` is called every `LOOK_INTERVAL_S` with its real seconds so far.
+    While a turn lasts, `look` is called every `LOOK_INTERVAL_S` with the real seconds since its last update. If the script
+    ends while the simulator is held up by another one, `ended_early` is called with its exit status.
     """
 
-    def __init__(self, start: Callable[[int], Fork], look: Callable[[float], None]) -> None:
-        self._start, self.look = start, look
+    def __init__(
+        self, start: Callable[[int], Fork], look: Callable[[float], None], ended_early: Callable[[int], None]
+    ) -> None:
+        self._start, self.look, self.ended_early = start, look, ended_early
         self.fork: Fork | None = None
         self.connection: Connection | None = None
         self.is_busy = False
@@ -63,6 +66,7 @@ class Cores:
         self._numbers = itertools.count()
         self._running: dict[ScriptLaunch, list[int]] = {}
         self._by_descriptor: dict[int, ScriptLaunch] = {}
+        self._ended: list[ScriptLaunch] = []  # until the simulator asks for their turns
         self._poller = select.poll()
         self._look_s = time.monotonic() + LOOK_INTERVAL_S
 
@@ -76,6 +80,8 @@ class Cores:
         """Wait for the turn of `script`. None if the script has ended instead."""
         while script.is_busy:
             self._advance(LOOK_INTERVAL_S)
+        if script in self._ended:
+            self._ended.remove(script)
         return script.turn
 
     def _advance(self, timeout_s: float) -> None:
@@ -95,16 +101,25 @@ class Cores:
             for script in self._running:
                 script.busy_s += LOOK_INTERVAL_S  # not by the clock, which goes on while a job is suspended
                 script.look(script.busy_s)
+            while self._ended:
+                script = self._ended.pop(0)
+                assert script.fork is not None, "it has run"
+                script.ended_early(script.fork.wait())
 
     def _read(self, script: ScriptLaunch, descriptor: int) -> None:
         assert script.connection is not None, "it is running"
         if descriptor == script.connection.fileno():
             try:
-                script.turn = receive(script.connection, Turn)
+                script.turn = receive_turn(script.connection)
             except EOFError, OSError:  # its end will follow
                 self._running[script].remove(descriptor)
                 self._forget(descriptor)
                 return
+            if script.turn is None:
+                script.busy_s = 0.0
+                return
+        else:
+            self._ended.append(script)
         script.is_busy = False
         for each in self._running.pop(script):
             self._forget(each)

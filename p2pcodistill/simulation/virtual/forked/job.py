@@ -101,13 +101,14 @@ class ForkedJob:
 
     def _seat_scripts(self, ports: Ports) -> None:
         job, scenario, run = self._job, self._scenario, self._run
-        # One more than fit, so that no core idles while the simulator hands it the next.
-        num_at_once = max(1, self._setup.num_cores // job.num_threads) + 1
+        num_at_once = max(2, self._setup.num_cores // job.num_threads)  # a script may wait for its disk
+        is_steady = scenario.virtual.step_time_tail == "none" and self._probe is None  # which counts steps
         shared = JobResources(
             run.clock,
             Cores(num_at_once, meanwhile=self._meanwhile),
             JobFrameFiles(self._frames_folder),
             StepTimes(scenario.virtual, seed=job.seed),
+            lambda: is_steady and not run.has_pending_faults,
             scenario.virtual.teacher_time_ratio,
             job.seed,
         )

@@ -74,6 +74,11 @@ class Launches:
         self._next_stall_s = STALL_TOLD_S
         self._last_reason: str | None = None
 
+    @property
+    def has_to_begin_again(self) -> bool:
+        """Whether the last launch has asked for another one, without its training checkpoints."""
+        return self._spec.begin_again_path.exists()
+
     def prepare(self) -> None:
         """Write what the next launch is told."""
         for leftover in self._paths.outbox.iterdir():
@@ -127,7 +132,7 @@ class Launches:
         last that is allowed."""
         self._require_one_rank()
         spec = self._spec
-        if status and spec.begin_again_path.exists():
+        if status and self.has_to_begin_again:
             reason, last_reason = spec.begin_again_path.read_text(encoding="utf-8").strip(), self._last_reason
             AttemptCounter(self._paths).begin_again()
             self._last_reason = reason

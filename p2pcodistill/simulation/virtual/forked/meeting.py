@@ -5,7 +5,7 @@ busy: for an update, or for a pause. The fork sets its clock to the end of that,
 The simulator only needs that turn when its own clock gets there, and goes on with other sites meanwhile.
 
 So the forks compute side by side, but what each one sees, and when, never depends on the machine. In return, ranks hear of
-their node up to one update late, much as they do beside a real one.
+their node an update late, or a few while nothing travels, much as they do beside a real one.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ class Resumption(NamedTuple):
     """The node's link messages since the last one."""
     now_s: float
     """When the fork is no longer busy."""
+    meets_from_s: float
+    """Until then, it goes on after an update that has published nothing (see `run_ahead`)."""
     step_time_s: float
     """What an update takes, without teachers."""
     teacher_time_ratio: float
@@ -40,7 +42,7 @@ class Turn(NamedTuple):
     now_s: float
     """When the fork wants to be resumed. Teachers and validation have taken their time by then."""
     pause_s: float | None
-    """How long it will be busy then; None: for an update."""
+    """How long it will be busy then; None: for an update; 0: it only waits for the node to take a frame."""
     num_steps: int
 
 
@@ -49,6 +51,17 @@ def send(connection: Connection, message: Resumption | Turn) -> None:
     connection.send_bytes(msgpack.packb(message))
 
 
-def receive[M: (Resumption, Turn)](connection: Connection, kind: type[M]) -> M:
-    """Wait for the next message. Raises EOFError or OSError if the other side has gone."""
-    return kind(*msgpack.unpackb(connection.recv_bytes()))
+def send_heartbeat(connection: Connection) -> None:
+    """Within a long turn: the fork has made an update. Nothing but the watch for hangs depends on it."""
+    connection.send_bytes(b"")
+
+
+def receive_resumption(connection: Connection) -> Resumption:
+    """Wait for it. Raises EOFError or OSError if the simulator has gone."""
+    return Resumption(*msgpack.unpackb(connection.recv_bytes()))
+
+
+def receive_turn(connection: Connection) -> Turn | None:
+    """None for a heartbeat. Raises EOFError or OSError if the fork has gone."""
+    data = connection.recv_bytes()
+    return Turn(*msgpack.unpackb(data)) if data else None

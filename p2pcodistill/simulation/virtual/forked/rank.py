@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.connection import Connection
+from time import monotonic
 from typing import Any
 
 import torch
@@ -34,14 +35,16 @@ from p2pcodistill.core.group.machine import Machine
 from p2pcodistill.core.models.stopwatch import Activity
 from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import StepMeasured, StepsCounted, TrainingEnded
-from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive, send
-from p2pcodistill.simulation.virtual.forked.work import FORWARD_SHARE, WorkMeter
+from p2pcodistill.core.telemetry.training_events import StepMeasured, StepsCounted, TimeSpent, TrainingEnded
+from p2pcodistill.simulation.virtual.forked.meeting import Turn, receive_resumption, send, send_heartbeat
+from p2pcodistill.simulation.virtual.forked.work import FORWARD_SHARE, ProcessorShares, WorkMeter
 from p2pcodistill.simulation.virtual.wiring import AtOnce, MemoryOutbox, ruined
 
 _LATENESS_SHARE = 0.02
 _MAX_PAUSE_S = 1.0
 """A long wait looks at its node less and less often: after this share of its time so far, up to this pause."""
+_HEARTBEAT_INTERVAL_S = 0.5
+"""In real time."""
 _MAX_LOOKS = 1000
 """A script that looks at its node so often, without a step or a wait of ours, waits in a loop of its own."""
 
@@ -57,14 +60,15 @@ class ForkTime:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._resumption = receive(connection, Resumption)
+        self._resumption = receive_resumption(connection)
         self._now_s = self._updated_s = self._resumption.now_s
         self._sent: list[tuple[float, bytes, bytes | None]] = []
         self._has_sent_frame = False
-        self._num_looks = 0
+        self._num_looks, self._heartbeat_s = 0, 0.0
         self._outbox = MemoryOutbox()
         self._codistiller: CoreCodistiller | None = None
         self._work: WorkMeter | None = None
+        self.shares: ProcessorShares | None = None
         self.hear: Callable[[Welcome | NodeOrder], None] = lambda _message: None
         """Gets the node's messages."""
 
@@ -75,6 +79,8 @@ class ForkTime:
 
     def clock(self) -> float:
         """See `VirtualTime`."""
+        if self.shares is not None:
+            self.shares.lap()
         return self._now_s
 
     def sleep(self, duration_s: float) -> None:
@@ -85,18 +91,27 @@ class ForkTime:
         """See `VirtualTime`."""
         if self._work is not None:
             self._work.end_update()
-        self.meet(None)
+        if self._has_sent_frame or self._now_s >= self._resumption.meets_from_s:
+            self.meet(None)
+        else:
+            self._spend(self._resumption.step_time_s)
+            self._num_looks = 0
+            if monotonic() > self._heartbeat_s:
+                send_heartbeat(self._connection)
         self._updated_s = self._now_s
 
     def connect(self, node: LaunchSpec, /, **options: Any) -> GroupExchange:
         """See `VirtualTime`."""
-        machine = Machine(self.clock, lambda _name: _Inline(self._spend), self._outbox.create, self._wait)
+        machine = Machine(
+            lambda: self._now_s, lambda _name: _Inline(self._spend), self._outbox.create, self._wait
+        )
         return _Exchange(self, node, machine=machine, **options)
 
     def begin(self, codistiller: CoreCodistiller) -> None:
         """See `VirtualTime`."""
         self._codistiller = codistiller
-        self._work = WorkMeter(codistiller.context.judge.stopwatch, self._charge)
+        stopwatch = codistiller.context.judge.stopwatch
+        self._work, self.shares = WorkMeter(stopwatch, self._charge), ProcessorShares(stopwatch)
         self.end_update()
 
     def tell(self, message: RankMessage) -> None:
@@ -123,7 +138,8 @@ class ForkTime:
         sent, self._sent, self._num_looks = self._sent, [], 0
         num_steps = 0 if self._codistiller is None else self._codistiller.num_steps
         send(self._connection, Turn(sent, self._now_s, pause_s, num_steps))
-        self._resumption = receive(self._connection, Resumption)
+        self._resumption = receive_resumption(self._connection)
+        self._heartbeat_s = monotonic() + _HEARTBEAT_INTERVAL_S
         self._now_s = self._resumption.now_s
         for data in self._resumption.orders:
             message = decode_link_message(data)
@@ -217,4 +233,6 @@ class _Exchange(GroupExchange):
         """Coding frames takes no virtual time, and the real seconds would differ between runs."""
         if isinstance(event, StepMeasured | StepsCounted | TrainingEnded):
             event = replace(event, exchange_s=0.0)
+        elif isinstance(event, TimeSpent) and self._time.shares is not None:
+            event = self._time.shares.measured(event)
         super().report(event)

@@ -3,6 +3,7 @@ do."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -38,6 +39,7 @@ from p2pcodistill.simulation.virtual.forked.cores import Cores, ScriptLaunch
 from p2pcodistill.simulation.virtual.forked.frame_files import JobFrameFiles, OfferedFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
 from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn
+from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 START_S = 1.0
@@ -55,6 +57,8 @@ class JobResources:
     files: JobFrameFiles
     step_time_s: Callable[[str], float]
     """Draws that of a site's next update."""
+    may_run_ahead: Callable[[], bool]
+    """Whether updates take a fixed time, and no fault has to meet a script at its exact step."""
     teacher_time_ratio: float
     seed: int
 
@@ -63,6 +67,7 @@ class JobResources:
 class _Launch:
     script: ScriptLaunch
     offered: OfferedFiles
+    run_ahead: RunAhead
     orders: list[bytes] = field(default_factory=list)
     state: SiteState = field(default_factory=SiteState)
     on_stopped: Callable[[], None] | None = None
@@ -100,10 +105,10 @@ class ScriptRanks:
     def launch(self, offers: Sequence[CheckpointOffer]) -> None:
         """See `VirtualRanks`. The script gets its offers when it joins."""
         self._launches.prepare()
-        script = ScriptLaunch(
-            self._launches.fork, lambda busy_s: self._launches.look(busy_s, self._node.report)
-        )
-        self._launch = launch = _Launch(script, OfferedFiles(self._shared.files))
+        look = functools.partial(self._launches.look, report=self._node.report)
+        script = ScriptLaunch(self._launches.fork, look, self._fail_early)
+        run_ahead = RunAhead(has_peers=bool(self._node.links))
+        self._launch = launch = _Launch(script, OfferedFiles(self._shared.files), run_ahead)
         self.num_steps, self.stepped_s, self.has_finished = 0, self._clock.now_s, False
         self._note_finish()
         self._node.report(GroupStarted(attempt=self._num_restarts, num_ranks=1, pid=0))
@@ -142,6 +147,7 @@ class ScriptRanks:
             order = type(order)(
                 self._launch.offered.add(order.offer, self._node.store, is_complete=is_complete)
             )
+        self._launch.run_ahead.note_order(order)
         self._send(self._launch, order)
 
     def slow_down(self, factor: float) -> None:
@@ -163,13 +169,17 @@ class ScriptRanks:
         launch.orders.append(encode_link_message(message))
 
     def _resume(self, launch: _Launch, from_s: float, pause_s: float | None) -> None:
-        shared = self._shared
+        shared, meets_from_s = self._shared, from_s
         if pause_s is None:
             pause_s = self.step_time_s = shared.step_time_s(self._node.name) * self._factor
+            if shared.may_run_ahead() and launch.on_stopped is None:
+                meets_from_s = launch.run_ahead.until_s(from_s, self.num_steps, pause_s)
         until_s = max(from_s + pause_s, self._clock.now_s + _MOMENT_S)
         orders, launch.orders = launch.orders, []
         launch.offered.begin_turn()
-        resumption = Resumption(orders, until_s, self.step_time_s, shared.teacher_time_ratio, self._ruin_seed)
+        resumption = Resumption(
+            orders, until_s, meets_from_s, self.step_time_s, shared.teacher_time_ratio, self._ruin_seed
+        )
         shared.cores.resume(launch.script, resumption)
         self._clock.call_at(until_s, self._collect, launch)
 
@@ -187,6 +197,8 @@ class ScriptRanks:
         if launch is self._launch:
             if turn.num_steps != self.num_steps:
                 self.num_steps, self.stepped_s = turn.num_steps, turn.now_s
+            if turn.pause_s == 0:
+                launch.run_ahead.note_frame(turn.num_steps)
             self._resume(launch, turn.now_s, turn.pause_s)
 
     def _hear(self, launch: _Launch, data: bytes, frame: bytes | None) -> None:
@@ -235,6 +247,13 @@ class ScriptRanks:
                 self._node.feed(gossip.RanksStopped())
 
     # --- the end of a launch -------------------------------------------------------------------------------------------
+
+    def _fail_early(self, status: int) -> None:
+        """An exit that ends the job need not wait for its virtual time, which a script that hangs would never let come."""
+        launch, launches = self._launch, self._launches
+        may_restart = self._num_restarts < launches.group.max_restarts or launches.has_to_begin_again
+        if status and launch is not None and launch.on_stopped is None and not may_restart:
+            launches.judge(status, launch.state, self._node.report, None, is_stopped=False)
 
     def _note_exit(self, launch: _Launch) -> None:
         assert launch.script.fork is not None, "it has ended"

@@ -61,7 +61,7 @@ class ScriptTemplate(Template):
         imports = [*imports_of(scenario.group.script, environment), *(f"import {name}" for name in own)]
         super().__init__(imports, environment)
         self.originals = originals
-        setup = ScriptSetup(
+        self.setup = ScriptSetup(
             template=self.folder,
             originals=originals.handover,
             started_in=originals.started_in,
@@ -69,7 +69,7 @@ class ScriptTemplate(Template):
             num_cores=num_cores,
             gpus=tuple(gpus),
         )
-        self.environment = _SAME_HASHES | {SCRIPTS_VARIABLE: setup.model_dump_json()}
+        self.environment = _SAME_HASHES | {SCRIPTS_VARIABLE: self.setup.model_dump_json()}
         """For the process that runs the jobs."""
         self._scenario = scenario
         self._max_sites: int | None = None

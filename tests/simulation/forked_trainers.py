@@ -1,0 +1,53 @@
+"""A script of `test_forked_scripts.py`: the loop of the library that its argument names."""
+
+import sys
+
+import lightning
+import torch
+import torch.nn.functional as F
+from torch.utils.data import DataLoader
+from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
+
+import p2pcodistill.lightning
+import p2pcodistill.transformers
+
+NUM_STEPS = 24
+site = p2pcodistill.site()
+torch.manual_seed(site.seed)
+sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
+model = BertForSequenceClassification(BertConfig(vocab_size=8, max_position_embeddings=4, **sizes))
+tokens = torch.randint(8, (96, 4), generator=torch.Generator().manual_seed(site.number))
+rows = [{"input_ids": each, "labels": each[0] % 2} for each in tokens]
+
+
+class Classifier(lightning.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, tokens):
+        return self.model(tokens).logits
+
+    def training_step(self, batch):
+        logits = self(batch["input_ids"])
+        taught = self.codistiller.loss(logits, batch["input_ids"], batch["labels"])
+        return F.cross_entropy(logits, batch["labels"]) + taught
+
+    def validation_step(self, batch):
+        self.log("val_loss", F.cross_entropy(self(batch["input_ids"]), batch["labels"]))
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), lr=0.01)
+
+
+if sys.argv[1] == "lightning":
+    lightning.Trainer(
+        max_steps=NUM_STEPS, callbacks=[p2pcodistill.lightning.Codistillation()], logger=False
+    ).fit(Classifier(), DataLoader(rows[:64], 4, shuffle=True, num_workers=1), DataLoader(rows[64:], 32))
+else:
+    arguments = TrainingArguments(
+        "out", max_steps=NUM_STEPS, learning_rate=0.01, eval_strategy="steps", eval_steps=12, report_to=[]
+    )
+    trainer = Trainer(model, arguments, train_dataset=rows[:64], eval_dataset=rows[64:])
+    p2pcodistill.transformers.codistil(trainer)
+    trainer.train()

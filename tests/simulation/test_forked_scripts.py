@@ -1,0 +1,293 @@
+"""Scripts in virtual time. The simulator runs in this process, and the tests of one script share a template."""
+
+import itertools
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from safetensors.numpy import load_file
+
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
+from p2pcodistill.core.group.link_messages import FrameOffered, LinksKnown, VersionKnown
+from p2pcodistill.core.node.workers import group_process
+from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
+from p2pcodistill.core.telemetry.log import read_events
+from p2pcodistill.errors import GroupError, NeedsRealNodesError
+from p2pcodistill.simulation.files import write_scenario
+from p2pcodistill.simulation.forking.template import CAN_FORK
+from p2pcodistill.simulation.jobs import make_jobs
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.job import originals_of
+from p2pcodistill.simulation.virtual.forked import cores, run_ahead
+from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
+from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptTemplate
+from p2pcodistill.simulation.virtual.job import run_job
+
+pytestmark = pytest.mark.skipif(not CAN_FORK, reason="only Linux lets PyTorch outlive a fork")
+
+NUM_STEPS = 80
+PACE = {"exchange_interval_steps": 10, "burn_in_steps": 10}
+CODISTILLED = {"kind": "codistilled", "codistillation": PACE | {"wait_s": 20, "weight": 1.0}}
+AVERAGED = {"kind": "codistilled", "codistillation": PACE | {"wait_s": 20, "averaging_share": "auto"}}
+GLOBAL = {"kind": "global-model", "codistillation": {"exchange_interval_steps": 10}}
+SPARSE = GLOBAL | {"global_model": {"outer_optimizer": "nesterov", "density": 0.1}}
+ALONE = {"kind": "alone"}
+
+
+@dataclass
+class Run:
+    """The folder of an arm that has run."""
+
+    folder: Path
+
+    def events(self, site: str, name: str) -> list[dict[str, Any]]:
+        return [each for each in read_events(self.folder / site / "events.jsonl") if each["event"] == name]
+
+    def last(self, site: str, name: str) -> dict[str, Any]:
+        return self.events(site, name)[-1]
+
+    def models(self) -> list[dict[str, bytes]]:
+        paths = sorted(self.folder.glob(f"*/{KEPT_MODEL_FILE}"))
+        return [{name: each.tobytes() for name, each in load_file(path).items()} for path in paths]
+
+    def loss(self, site: str) -> float:
+        return float(self.last(site, "evaluated")["val_loss"])
+
+    def duration_s(self, site: str) -> float:
+        return float(
+            self.last(site, "loop-ended")["time_unix_s"] - self.last(site, "group-joined")["time_unix_s"]
+        )
+
+
+class Project:
+    """A user's folder with the script, and the template for it."""
+
+    def __init__(self, folder: Path, script: str = "forked_script.py") -> None:
+        self.folder, self._numbers = folder, itertools.count()
+        shutil.copy(Path(__file__).with_name(script), folder / "train.py")
+        (folder / "model.pt").write_text("the user's")
+        scenario = self.scenario(ALONE)
+        self.originals = originals_of(scenario, folder)
+        self.template = ScriptTemplate(
+            scenario, self.originals, run_root=folder / "runs", num_cores=2, gpus=()
+        )
+
+    def scenario(
+        self, arm: dict[str, Any], does: Sequence[Sequence[str]] = ((), ()), **keys: Any
+    ) -> ScenarioConfig:
+        table = {
+            "name": "test",
+            "mode": "virtual",
+            "sites": [{"name": str(n), "script_arguments": [*each]} for n, each in enumerate(does)],
+            "arms": [{"name": "arm", **arm}],
+        }
+        group = {"script": "train.py", "device": "cpu", "num_threads": 1} | keys.pop("group", {})
+        keys["virtual"] = {"probes_memory": False} | keys.get("virtual", {})
+        return load_scenario(self.folder / "scenario.toml", table=table | keys | {"group": group})
+
+    def run(self, *arguments: Any, num_cores: int = 2, **keys: Any) -> Run:
+        folder = self.folder / "runs" / str(next(self._numbers))
+        folder.mkdir(parents=True)
+        scenario = write_scenario(self.scenario(*arguments, **keys), None, folder)
+        setup = self.template.setup.model_copy(update={"num_cores": num_cores})
+        try:
+            for job in make_jobs(scenario):
+                with pytest.MonkeyPatch.context() as patch:
+                    patch.setenv(SCRIPTS_VARIABLE, setup.model_dump_json())
+                    patch.setenv("USERS_MODEL", str(self.folder / "model.pt"))
+                    run_job(job, scenario, folder)
+        finally:
+            assert not psutil.Process(self.template.pid).children()
+        return Run(folder / "arm-seed0")
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    project = Project(tmp_path_factory.mktemp("project"))
+    with project.template:
+        yield project
+    project.originals.release()
+
+
+@pytest.fixture(scope="module")
+def alone(project: Project) -> Run:
+    return project.run(ALONE, [(), (), ()])
+
+
+@pytest.fixture(autouse=True)
+def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cores, "LOOK_INTERVAL_S", 0.05)
+
+
+@pytest.mark.parametrize(
+    "arm", [CODISTILLED, AVERAGED, GLOBAL, SPARSE], ids=["distils", "averages", "global", "sparse"]
+)
+def test_each_training_mode_gains_and_repeats_itself_whatever_the_cores_and_the_load(
+    project: Project, alone: Run, arm: dict[str, Any]
+) -> None:
+    steps = {"step_time_tail": "lognormal"} if arm is CODISTILLED else {"site_step_times_s": {"2": 0.13}}
+    keys = {"links": [{"between": "all", "latency_ms": 40}], "virtual": steps}
+    first = project.run(arm, [(), (), ()], num_cores=1, **keys)
+    second = project.run(arm, [["dawdles"], (), ["dawdles"]], num_cores=8, **keys)
+    assert len(first.models()) == 3 and first.models() == second.models() != alone.models()
+    assert first.events("1", "frame-fetched") == second.events("1", "frame-fetched") != []
+    assert sum(map(first.loss, "012")) < sum(map(alone.loss, "012"))
+    assert [path.read_text() for path in second.folder.glob("*/work/*/threads.txt")] == ["1"] * 3
+    assert not [*first.folder.glob(".frames*")]
+
+
+def test_a_site_only_runs_ahead_while_no_checkpoint_travels() -> None:
+    ahead = RunAhead(has_peers=True)
+    ahead.note_frame(30)
+    assert [ahead.until_s(100.5, step, 1.0) for step in (31, 32)] == [100.5, 104.0]
+    ahead.note_order(VersionKnown("lima", 1, 30))
+    assert ahead.until_s(100.5, 40, 1.0) == 100.5
+    ahead.note_order(FrameOffered(CheckpointOffer("lima", 1, 30, "", ())))
+    assert ahead.until_s(100.5, 40, 1.0) == 104.0
+    ahead.note_order(LinksKnown({}, ("lima",), lacking=("lima",), fetching=()))
+    assert ahead.until_s(100.5, 40, 1.0) == 100.5
+
+
+def test_running_ahead_saves_meetings_and_keeps_a_lone_site_as_it_is(
+    project: Project, alone: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    turns: list[None] = []
+    resume = cores.Cores.resume
+    monkeypatch.setattr(cores.Cores, "resume", lambda *given: turns.append(resume(*given)))
+    project.run(ALONE)
+    assert len(turns) < NUM_STEPS / 2
+    monkeypatch.setattr(run_ahead, "MAX_STEPS_WITHOUT_PEERS", 1)
+    run = project.run(ALONE)
+    assert len(turns) > 2 * NUM_STEPS and run.models() == alone.models()[:2]
+    assert run.duration_s("0") == pytest.approx(alone.duration_s("0"))
+
+
+def test_sites_take_turns_under_a_schedule(project: Project) -> None:
+    run = project.run(AVERAGED, [()] * 4, topology="one-peer-exponential")
+    assert len({each["teacher"] for each in run.events("0", "weights-averaged")}) == 2
+
+
+def test_ddp_with_one_rank_trains_as_the_plain_loop_does(project: Project, alone: Run) -> None:
+    assert project.run(ALONE, [["ddp"]] * 3).models() == alone.models()
+
+
+def test_an_unseeded_script_stays_unseeded(project: Project) -> None:
+    run = project.run(ALONE, [["unseeded"]] * 2)
+    first, second = (run.last(site, "start-fingerprinted") for site in "01")
+    assert not first["is_seeded"] and first["joined_weights"] != second["joined_weights"]
+
+
+def test_steps_teachers_and_links_take_the_time_that_the_scenario_says(project: Project) -> None:
+    arm = {"kind": "codistilled", "codistillation": PACE | {"weight": 1.0, "gate_margin": 100.0}}
+    links = [{"between": "all", "latency_ms": 700}]
+    free, charged = (
+        project.run(arm, virtual={"step_time_s": 2.0, "teacher_time_ratio": ratio}, links=links)
+        for ratio in (0, 0.5)
+    )
+    assert free.duration_s("0") == pytest.approx(2.0 * NUM_STEPS, rel=0.1)
+    assert charged.duration_s("0") - free.duration_s("0") == pytest.approx(
+        0.5 * 2.0 * (NUM_STEPS - 15), rel=0.15
+    )
+    assert free.last("0", "frame-fetched")["duration_s"] == pytest.approx(1.4, abs=0.1)
+
+
+def test_the_budget_for_validation_binds_by_its_size(project: Project) -> None:
+    run = project.run(ALONE, [(), ["validates much"]])
+    assert len(run.events("1", "evaluated")) < len(run.events("0", "evaluated"))
+    # A thousand batches, each a third of a step.
+    assert (run.duration_s("1") - 0.1 * NUM_STEPS) / (1000 * 0.1 / 3) == pytest.approx(2, abs=1.1)
+
+
+@pytest.mark.parametrize("arm", [AVERAGED, GLOBAL], ids=["averages", "global"])
+def test_sites_that_are_killed_or_leave_resume_from_their_checkpoints(
+    project: Project, arm: dict[str, Any]
+) -> None:
+    faults = [
+        {"kind": "kill", "sites": ["0"], "at_step": 25},
+        {"kind": "restart", "sites": ["0"], "at_s": 6.0},
+        {"kind": "leave", "sites": ["1"], "at_step": 44},
+        {"kind": "restart", "sites": ["1"], "at_s": 15.0},
+    ]
+    first, second = (project.run(arm, [["saves"]] * 3, faults=faults, num_cores=n) for n in (1, 8))
+    assert [each["start_step"] for each in first.events("0", "training-started")] == [0, 20]
+    assert 44 <= first.last("1", "training-started")["start_step"] <= 48
+    assert len(first.models()) == 3 and first.models() == second.models()
+
+
+def test_machines_are_replaced_doubled_slowed_and_corrupted(project: Project) -> None:
+    faults = [
+        {"kind": "replace", "sites": ["0"], "at_step": 25},
+        {"kind": "slow-down", "sites": ["1"], "at_step": 1, "factor": 3},
+        {"kind": "impostor", "sites": ["1"], "at_step": 70},
+        {"kind": "corrupt", "sites": ["2"], "at_step": 15},
+    ]
+    arm = {"kind": "codistilled", "codistillation": PACE | {"averaging_share": "auto"}}
+    run = project.run(arm, [["saves"]] * 3, faults=faults)
+    assert [each["start_step"] for each in run.events("0", "training-started")] == [0, 0]
+    assert run.duration_s("1") > 3 * 0.1 * (NUM_STEPS - 3)
+    assert (run.folder / "1-impostor" / "checkpoint.pt").exists()
+    assert "2" in {each["teacher"] for each in run.events("1", "weights-kept")}
+
+
+def test_a_crash_is_followed_by_a_restart_if_the_scenario_allows_one(project: Project) -> None:
+    run = project.run(AVERAGED, [["saves", "crashes once"], ()], group={"max_restarts": 1})
+    crash, end = run.events("0", "group-exited")
+    assert (crash["exception"], crash["restart_in_s"], end["exit_status"]) == ("KeyError", 1.0, 0)
+    assert run.last("0", "training-started")["start_step"] == 30
+
+
+@pytest.mark.parametrize(
+    ("does", "message"),
+    [
+        ([["sleeps"], ["raises"]], r"(?s)site 1 \(arm, seed 0\) failed \(status 1\).*KeyError: 'label'"),
+        ([(), ["is killed"]], r"site 1 .* failed \(SIGKILL\)"),
+        ([(), ["quits"]], r"site 1 .* failed \(status 0, but without finish\(\)\)"),
+        ([(), ["never joins"]], "site 1 .* never joined the other sites"),
+        ([(), ["overwrites"]], r"(?s)site 1 .* failed .*model\.pt"),
+    ],
+    ids=lambda each: each[1][0] if isinstance(each, list) else "",
+)
+def test_a_script_that_fails_ends_the_job(project: Project, does: list[list[str]], message: str) -> None:
+    with pytest.raises(GroupError, match=message):
+        project.run(AVERAGED, does)
+    assert (project.folder / "model.pt").read_text() == "the user's"
+
+
+def test_a_script_that_hangs_is_ended_with_its_programs(project: Project) -> None:
+    with pytest.raises(GroupError, match=r"site 1 .* has made no step for 3 s") as raised:
+        project.run(AVERAGED, [(), ["hangs"]], group={"hang_timeout_s": 3})
+    pids = [*map(int, re.findall(r"waits for (\d+) (\d+)", str(raised.value))[0])]
+    left = [each for each in psutil.process_iter(["status"]) if each.pid in pids]
+    assert all(each.info["status"] == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(left, 1)[1])
+
+
+def test_much_output_is_cut(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group_process, "MAX_LOG_BYTES", 1 << 20)
+    monkeypatch.setattr(cores, "LOOK_INTERVAL_S", 0.0)
+    run = project.run(ALONE, [["prints"], ()])
+    assert 1 << 20 < sum(path.stat().st_size for path in run.folder.glob("0/group*.log")) < 3 << 20
+
+
+def test_what_needs_real_nodes_says_so(project: Project) -> None:
+    with pytest.raises(NeedsRealNodesError, match="ranks of its own"):
+        project.run(AVERAGED, [["spawns"]] * 2)
+    with pytest.raises(NeedsRealNodesError, match="cross_site"):
+        scenario = project.scenario(AVERAGED, cross_site=True)
+        ScriptTemplate(scenario, project.originals, run_root=project.folder, num_cores=1, gpus=())
+
+
+def test_the_trainer_and_lightning_repeat_themselves(tmp_path: Path) -> None:
+    project = Project(tmp_path, "forked_trainers.py")
+    pace = {"exchange_interval_steps": 6, "burn_in_steps": 6, "wait_s": 20, "weight": 1.0}
+    with project.template:
+        for library, arm in (("trainer", CODISTILLED | {"codistillation": pace}), ("lightning", GLOBAL)):
+            first, second = (project.run(arm, [[library]] * 2, num_cores=n) for n in (1, 8))
+            assert len(first.models()) == 2 and first.models() == second.models()
+            assert len(first.events("0", "frame-fetched")) > 1
+    project.originals.release()
