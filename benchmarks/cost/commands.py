@@ -211,7 +211,7 @@ def script(clock: Clock, size: int) -> None:
     """the README's script at two sites, for 100 or 1000 steps that it logs"""
     source = (ROOT / "examples" / "minimal.py").read_text().replace("1000", str(100 * size))
     Path("train.py").write_text(source.replace("  # 3", "; codistiller.log(loss=loss)"))
-    with clock.timing("the script by itself"):  # the simulation runs it four times
+    with clock.timing("the script by itself"):  # the simulation runs it five times, once briefly
         subprocess.run([sys.executable, "train.py"], capture_output=True, check=True)
     clock.run("simulate train.py --average")
     clock.run("status runs/latest", "status of a simulation")

@@ -31,6 +31,8 @@ FLOWER_PYTHON = (
     Path(os.environ.get("FLOWER_SIMULATION_FOLDER", ROOT / ".venv-peers/simulation")) / "bin/python"
 )
 _INTERVAL_STEPS = 30
+_ALIKE = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONDONTWRITEBYTECODE": ""}
+"""For both sides. Without cached bytecode, the side with more processes would mostly be compiling."""
 _SIMULATE = (sys.executable, "-m", "p2pcodistill", "simulate")
 
 
@@ -61,7 +63,7 @@ def _measure(
         shutil.copy(Path(__file__).with_name(part.script), folder / "train.py")
         for file, text in files.items():
             (folder / file).write_text(text, encoding="utf-8")
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+        environment = os.environ | _ALIKE
         return measure(command, folder, environment | (_offline_ray(folder) if is_flower else {}))
 
 
