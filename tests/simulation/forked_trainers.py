@@ -43,7 +43,11 @@ class Classifier(lightning.LightningModule):
 if sys.argv[1] == "lightning":
     lightning.Trainer(
         max_steps=NUM_STEPS, callbacks=[p2pcodistill.lightning.Codistillation()], logger=False
-    ).fit(Classifier(), DataLoader(rows[:64], 4, shuffle=True, num_workers=1), DataLoader(rows[64:], 32))
+    ).fit(
+        Classifier(),
+        DataLoader(rows[:64], 4, shuffle=True, num_workers=1, multiprocessing_context="fork"),
+        DataLoader(rows[64:], 32),
+    )
 else:
     arguments = TrainingArguments(
         "out", max_steps=NUM_STEPS, learning_rate=0.01, eval_strategy="steps", eval_steps=12, report_to=[]
