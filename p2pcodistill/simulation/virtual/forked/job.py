@@ -113,7 +113,7 @@ class ForkedJob:
             job.seed,
         )
         members, table = run.topology.members, scenario.global_model
-        rules = scenario.sums and Rules.of(scenario.sums, table, members, ())
+        rules = None if scenario.sums is None else Rules.of(scenario.sums, table, members, ())
         for name, node in (run.sites | {impostor_of(site): it for site, it in run.impostors.items()}).items():
             place, template = self._places[name], self._setup.template
             launches = Launches(

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals
 from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.files.limits import raise_limit
 from p2pcodistill.core.node.workers.group_process import environment_of
 from p2pcodistill.errors import NeedsRealNodesError
 from p2pcodistill.simulation.forking.imports import imports_of
@@ -59,6 +60,7 @@ class ScriptTemplate(Template):
         has_global_model = any(scenario.of_arm(arm).global_model for arm in scenario.arms)
         own = (*_ALWAYS_USED, *(_OF_GLOBAL_MODELS if has_global_model else ()))
         imports = [*imports_of(scenario.group.script, environment), *(f"import {name}" for name in own)]
+        raise_limit()  # for the template and the jobs, which take three descriptors for each site
         super().__init__(imports, environment)
         self.originals = originals
         self.setup = ScriptSetup(

@@ -14,11 +14,11 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
-from torch.utils.weak import WeakIdKeyDictionary
 
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.stopwatch import Activity, Stopwatch
@@ -40,7 +40,7 @@ class WorkMeter:
         self._thread = threading.get_ident()
         self._depth = self._of_update = 0
         self._of_last_updates: deque[int] = deque(maxlen=_NUM_COMPARED_UPDATES)
-        self._num_parameters = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._num_parameters = WeakKeyDictionary[nn.Module, int]()
         # Hooks on the model would miss the calls of its parts, and be copied and saved with it.
         register_module_forward_pre_hook(self._before_call)
         register_module_forward_hook(self._after_call, with_kwargs=True, always_call=True)
