@@ -5,6 +5,7 @@ A site is only compared with itself, seed by seed, because each may validate on 
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean
@@ -12,7 +13,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.fairness import obstacles
+from p2pcodistill.report.fairness import looks_like_score, obstacles
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.significance import LossVerdict, Paired, verdict, verdicts
 
@@ -33,8 +34,15 @@ def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[
             site: Paired(_losses(site, sites[site]), of["count"] if of else None)
             for site, of in samples.items()
         }
+        seeds = {pair[0].seed: pair for pairs in sites.values() for pair in pairs}
+        votes = {
+            seed: looks_like_score([run for arm in pair for run in arm.sites.values()])
+            for seed, pair in seeds.items()
+        }
         for site, found in verdicts(family, num_sites=len(family)).items():
-            entries.append({"arm": name, "site": site, **_entry(site, sites[site], found, samples[site])})
+            entries.append(
+                {"arm": name, "site": site, **_entry(site, sites[site], found, samples[site], votes)}
+            )
     return entries
 
 
@@ -88,7 +96,10 @@ def _sample(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> dict[str, Any] |
     )
 
 
-def _entry(site: str, pairs: _Pairs, found: LossVerdict, sample: Mapping[str, Any] | None) -> dict[str, Any]:
+def _entry(
+    site: str, pairs: _Pairs, found: LossVerdict, sample: Mapping[str, Any] | None, votes: Mapping[int, bool]
+) -> dict[str, Any]:
+    """`votes` has `looks_like_score` for each seed."""
     runs, losses = _runs(site, pairs), _losses(site, pairs)
     outcome, why = found.outcome, None
     has_diverged = any(not (ours.is_undefined or math.isfinite(ours.evaluations[-1][1])) for ours, _ in runs)
@@ -100,8 +111,11 @@ def _entry(site: str, pairs: _Pairs, found: LossVerdict, sample: Mapping[str, An
     elif outcome == "unknown":
         why = "the baseline has diverged" if runs else "one of the two runs has not finished"
     elif outcome != "diverged":
-        of_seeds = zip(pairs, losses, strict=True)
-        why = next((why for pair, of in of_seeds for why in obstacles(site, *pair, verdict([of]))), None)
+        of_seeds = (
+            obstacles(site, *pair, verdict([of]), is_voted_score=votes[pair[0].seed])
+            for pair, of in zip(pairs, losses, strict=True)
+        )
+        why = next(itertools.chain.from_iterable(of_seeds), None)
     return {
         "verdict": "unknown" if why else outcome,
         "why": why,

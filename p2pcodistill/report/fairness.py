@@ -17,11 +17,16 @@ _MIN_STEPS_RATIO = 0.9
 _SEED = "p2pcodistill.site().seed"
 
 
-def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) -> Iterator[str]:
-    """Why the runs of `site`, which have finished, do not bear out the `outcome` that their losses suggest."""
+def obstacles(
+    site: str, together: ArmResult, alone: ArmResult, outcome: str, *, is_voted_score: bool = False
+) -> Iterator[str]:
+    """Why the runs of `site`, which have finished, do not bear out the `outcome` that their losses suggest.
+
+    `is_voted_score` is `looks_like_score` for all runs of both arms.
+    """
     ours, lone = together.sites[site], alone.sites[site]
     yield from (*ours.spoilers, *lone.spoilers)
-    if is_score((ours, lone), (*together.sites.values(), *alone.sites.values())):
+    if is_score((ours, lone), is_voted_score):
         yield (
             "the metric rises as the model learns, so higher seems to be better: let validate= and val_loss give a loss, "
             "such as 1 minus the score. If it is a loss that overfits at once, also log it before the first step"
@@ -54,23 +59,23 @@ def _has_levelled_off(run: SiteHistory) -> bool:
     return any(len(each) > 1 and min(each[:-1]) <= each[-1] for each in (losses, losses[:-1]))
 
 
-def is_score(own: Sequence[SiteHistory], of_script: Sequence[SiteHistory]) -> bool:
-    """Whether higher is better for the figure of a site's `own` runs. If their ranks have not found that out, all runs
-    `of_script` vote: a single model may learn nothing, or overfit from the start."""
+def is_score(own: Sequence[SiteHistory], by_vote: bool) -> bool:
+    """Whether higher is better for the metric of a site's `own` runs. If their ranks have not detected that, it goes
+    `by_vote` (see `looks_like_score`): a single model may learn nothing, or overfit from the start."""
+    detected = _detected(own)
+    return False in detected or (by_vote and True not in detected)
 
-    def found(runs: Sequence[SiteHistory]) -> list[bool | None]:
-        return [run.last_evaluation.is_loss for run in runs if run.last_evaluation]
 
-    if False in found(own):
-        return True
-    for votes in (
-        found(own),
-        found(of_script),
-        [falls(each for _, each in run.evaluations) for run in of_script],
-    ):
+def looks_like_score(of_script: Sequence[SiteHistory]) -> bool:
+    """The vote of all runs `of_script`: by what their ranks have detected, or else by their curves."""
+    for votes in (_detected(of_script), [falls(each for _, each in run.evaluations) for run in of_script]):
         if votes.count(False) != votes.count(True):
             return votes.count(False) > votes.count(True)
     return False
+
+
+def _detected(runs: Sequence[SiteHistory]) -> list[bool | None]:
+    return [run.last_evaluation.is_loss for run in runs if run.last_evaluation]
 
 
 def unlike_starts(one: StartFingerprinted, other: StartFingerprinted) -> Iterator[str]:

@@ -39,6 +39,14 @@ class Paired(NamedTuple):
         return [(loss - reference) / unit for loss, reference in self.losses]
 
     @property
+    def log_ratios(self) -> list[float]:
+        """What is tested. A loss's noise grows with its size, so arms with high and low losses only have like variances
+        on this scale. Losses that are not all positive have their `gaps` instead."""
+        if min(map(min, self.losses)) <= 0:
+            return self.gaps
+        return [math.log(loss) - math.log(reference) for loss, reference in self.losses]
+
+    @property
     def is_finite(self) -> bool:
         """Whether there are losses, and none has diverged."""
         return bool(self.losses) and all(math.isfinite(loss) for pair in self.losses for loss in pair)
@@ -62,12 +70,12 @@ def verdicts[Key: Hashable](
 ) -> dict[Key, LossVerdict]:
     """The verdict on each comparison of a `family`, which compares `num_arms` arms at each of `num_sites` sites.
 
-    A gap is significant if its paired, two-sided t-test passes at `ALPHA`, and it also passes with the family's pooled
-    variance and Bonferroni's correction. Three seeds estimate a variance so poorly that the correction would leave the
-    first test no power. But one noisy arm inflates the pooled variance, so a gap also counts if it passes the first test
-    with a fourfold correction.
+    A gap is significant if the two-sided t-test of its `log_ratios` passes at `ALPHA`, and it also passes with the
+    family's pooled variance and Bonferroni's correction. Three seeds estimate a variance so poorly that the correction
+    would leave the first test no power. But one noisy arm inflates the pooled variance, so a gap also counts if it
+    passes the first test with a fourfold correction.
     """
-    gaps = {key: each.gaps for key, each in family.items() if each.is_finite and len(each.losses) > 1}
+    gaps = {key: each.log_ratios for key, each in family.items() if each.is_finite and len(each.losses) > 1}
     significant = _significant(gaps, num_arms, num_sites) if gaps else set()
     return {key: _verdict(each, key in significant) for key, each in family.items()}
 

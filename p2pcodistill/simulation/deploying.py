@@ -73,7 +73,7 @@ class Deployment:
         told = [f"The hub of the star is {hub}."] if hub else []
         if len(members := self._graph.members) > MAX_LISTED_MEMBERS and self._needs_members():
             order = ", ".join([*members[:3], "...", members[-1]])
-            told.append(f"In each site's file, list `members` in the order of the simulation: {order}.")
+            told.append(f"In each site's file, list the members in the order of the simulation: {order}.")
         if self._files:
             files = f"{self._files[0]}{f' to {self._files[-1].name}' * (len(self._files) > 1)}"
             needed = ", of which every site needs a copy," * bool(files_of(self._spec))

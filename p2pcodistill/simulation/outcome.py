@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -379,7 +379,7 @@ def _read_edges(
     if not jobs:
         return None
     return EdgeResults.of(
-        {place.site: _read_records(job, place, folder) for job in jobs for place in node_files(job, folder)}
+        {place.site: records for job in jobs for place, records in _read_records(job, folder)}
     )
 
 
@@ -396,8 +396,8 @@ def read_results(scenario: ScenarioConfig, folder: Path, *, is_partial: bool = F
             job.run, ArmResult(job.arm.name, job.arm.kind, job.seed, {}, num_members=num_members)
         )
         expected = expected_to_finish(job, scenario)
-        for place in node_files(job, folder):
-            history = SiteHistory.of(_read_records(job, place, folder))
+        for place, records in _read_records(job, folder):
+            history = SiteHistory.of(records)
             arm.sites[place.site] = history
             if not history.finished and place.site in expected:
                 if not is_partial:
@@ -441,9 +441,10 @@ def evaluated(scenario: ScenarioConfig, results: Sequence[ArmResult], folder: Pa
     return arms
 
 
-def _read_records(job: Job, place: NodeFiles, folder: Path) -> list[Record]:
-    """The site's own events, then those that the simulator logged about it and its links."""
+def _read_records(job: Job, folder: Path) -> Iterator[tuple[NodeFiles, list[Record]]]:
+    """For each site of the job: its own events, then those that the simulator logged about it and its links."""
     simulator = list(read_events(simulator_events(job, folder)))
-    told = [record for record in simulator if record.get("site") == place.site]
-    of_links = [record for record in simulator if place.site in record.get("sites", ())]
-    return [*put_right(read_events(place.events), told), *told, *of_links]
+    for place in node_files(job, folder):
+        of_site = [record for record in simulator if record.get("site") == place.site]
+        of_links = [record for record in simulator if place.site in record.get("sites", ())]
+        yield place, [*put_right(read_events(place.events), of_site), *of_site, *of_links]

@@ -57,7 +57,7 @@ NOISE = [(0.03, 0.0), (0.0, 0.08), (0.04, 0.04)]
 
 
 @pytest.mark.parametrize(("own", "shared"), NOISE)
-@pytest.mark.parametrize(("num_arms", "num_sites", "num_trials"), [(2, 4, 1500), (8, 2, 300), (3, 16, 200)])
+@pytest.mark.parametrize(("num_arms", "num_sites", "num_trials"), [(2, 4, 1500), (8, 2, 300), (3, 16, 800)])
 def test_equal_arms_seldom_get_a_verdict(
     num_arms: int, num_sites: int, num_trials: int, own: float, shared: float
 ) -> None:

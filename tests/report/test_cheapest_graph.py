@@ -84,12 +84,19 @@ def test_the_busiest_site_decides_between_graphs_that_send_about_as_much() -> No
 def test_seeds_tell_a_small_steady_gap_from_a_large_one_that_is_chance() -> None:
     found = compared(
         runs("full", 3, (0.80, 8.0), (0.70, 7.0), (0.90, 9.0)),
-        runs("steady", 1, (0.81, 8.1), (0.71, 7.1), (0.911, 9.1)),
+        runs("steady", 1, (0.81, 8.1), (0.71, 7.1), (0.911, 9.11)),
         runs("shaky", 2, (0.95, 9.5), (0.80, 8.0), (0.75, 7.5)),
     )
     assert against_best(found) == ["best", "worse", "tie"]
     assert found["cheapest"] == "shaky"
     assert ranking_table(found).rows[0][1] == "+20.0% ± 10.0"
+
+
+def test_an_arm_with_a_high_loss_does_not_hide_the_gap_between_two_others() -> None:
+    """These are the mean losses of three training modes on digits."""
+    losses = {"poor": (0.605, 0.447, 0.521), "best": (0.232, 0.176, 0.191), "next": (0.273, 0.232, 0.237)}
+    found = compared(*(runs(name, 1, *((loss, 10 * loss) for loss in of)) for name, of in losses.items()))
+    assert against_best(found) == ["worse", "best", "worse"]
 
 
 def test_a_large_gap_that_the_seeds_leave_open_does_not_make_the_cheaper_graph_as_good() -> None:

@@ -258,7 +258,7 @@ def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named:
         ([(1.0001, 1.0)], "tie"),
         ([(0.0, 0.0)] * 2, "tie"),
         ([(0.9, 1.0), (1.05, 1.0), (0.9, 1.0)], "tie"),
-        ([(0.9, 1.0), (1.89, 2.0), (2.91, 3.0)], "better"),
+        ([(0.9, 1.0), (1.79, 2.0), (2.71, 3.0)], "better"),
         ([(math.nan, 1.0), (0.5, 1.0)], "diverged"),
         ([(1.0, math.nan)], "unknown"),
         ([], "unknown"),

@@ -154,9 +154,11 @@ def _earlier_files(path: Path) -> dict[int, Path]:
     """The files of the log that are complete, by number. One that is being compressed counts as it was."""
     name = re.compile(rf"{re.escape(path.stem)}-(\d+){re.escape(path.suffix)}(\.gz)?")
     found = {}
-    for entry in sorted(path.parent.iterdir(), reverse=True):  # so that the uncompressed one wins
-        if match := name.fullmatch(entry.name):
-            found[int(match[1])] = entry
+    for entry in sorted(
+        (each.name for each in path.parent.iterdir()), reverse=True
+    ):  # the uncompressed one wins
+        if match := name.fullmatch(entry):
+            found[int(match[1])] = path.parent / entry
     return dict(sorted(found.items()))
 
 

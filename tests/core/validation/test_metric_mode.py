@@ -18,7 +18,7 @@ from p2pcodistill.core.strategies.base import Strategy, unmeasured
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeachersWeighed, WorkerWarned
 from p2pcodistill.core.validation.trend import falls
-from p2pcodistill.report.fairness import is_score
+from p2pcodistill.report.fairness import is_score, looks_like_score
 from p2pcodistill.report.history import SiteHistory
 
 SCORES = {
@@ -137,11 +137,11 @@ def run(*curve: float, is_loss: bool | None = None) -> SiteHistory:
 
 def test_the_verdict_goes_by_what_the_ranks_know_and_else_by_all_curves() -> None:
     rising, falling = run(0.5, 0.7), run(0.7, 0.5)
-    assert is_score([falling, run(0.5, is_loss=False)], [falling] * 4)
-    assert not is_score([rising, run(0.5, 0.7, is_loss=True)], [rising] * 4)
-    assert is_score([falling, falling], [falling, run(0.5, is_loss=False)])
-    assert is_score([rising, falling], [rising] * 3 + [falling])
-    assert not is_score([rising, rising], [rising] * 2 + [falling] * 4)
+    assert is_score([falling, run(0.5, is_loss=False)], looks_like_score([falling] * 4))
+    assert not is_score([rising, run(0.5, 0.7, is_loss=True)], looks_like_score([rising] * 4))
+    assert is_score([falling, falling], looks_like_score([falling, run(0.5, is_loss=False)]))
+    assert is_score([rising, falling], looks_like_score([rising] * 3 + [falling]))
+    assert not is_score([rising, rising], looks_like_score([rising] * 2 + [falling] * 4))
 
 
 def test_batch_norm_does_not_learn_the_noise_of_a_guess() -> None:
