@@ -12,6 +12,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 import p2pcodistill
+from p2pcodistill.core.checkpoint import fragments
 
 NUM_STEPS = 80
 site, does = p2pcodistill.site(), sys.argv[1:]
@@ -47,6 +48,10 @@ def train() -> None:
         torch.manual_seed(site.seed)
     model = torch.nn.Sequential(torch.nn.Linear(4, 32), torch.nn.Tanh(), torch.nn.Linear(32, 4))
     wrapped: torch.nn.Module = model
+    if "is large" in does:
+        fragments.MAX_FRAGMENT_WEIGHTS = 150
+    if "compiles" in does:
+        wrapped = torch.compile(model, backend="eager", fullgraph=True)
     if "ddp" in does:
         dist.init_process_group("gloo")
         wrapped = torch.nn.parallel.DistributedDataParallel(model)
@@ -60,6 +65,8 @@ def train() -> None:
         num_steps=NUM_STEPS,
         weight=32,
     )
+    if "sums" in does:
+        print("total", codistiller.sum("numbers", torch.tensor([site.number + 1])).item())
     if checkpoint.exists():
         for each, state in zip((model, codistiller), torch.load(checkpoint), strict=True):
             each.load_state_dict(state)

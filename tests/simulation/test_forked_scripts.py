@@ -177,6 +177,22 @@ def test_ddp_with_one_rank_trains_as_the_plain_loop_does(project: Project, alone
     assert project.run(ALONE, [["ddp"]] * 3).models() == alone.models()
 
 
+def test_a_compiled_model_trains_and_is_charged_as_a_plain_one(project: Project, alone: Run) -> None:
+    run = project.run(ALONE, [["compiles"], ()])
+    assert run.models() == alone.models()[:2] and run.duration_s("0") == alone.duration_s("0")
+
+
+def test_scripts_take_masked_sums(project: Project) -> None:
+    run = project.run(AVERAGED, [["sums"]] * 3, sums={})
+    assert all("total 6" in (run.folder / site / "group.log").read_text() for site in "012")
+
+
+@pytest.mark.parametrize("arm", [AVERAGED, GLOBAL], ids=["averages", "global"])
+def test_a_model_in_fragments_repeats_itself(project: Project, alone: Run, arm: dict[str, Any]) -> None:
+    first, second = (project.run(arm, [["is large", *more]] * 2) for more in ((), ["dawdles"]))
+    assert first.models() == second.models() and first.loss("0") < alone.loss("0")
+
+
 def test_an_unseeded_script_stays_unseeded(project: Project) -> None:
     run = project.run(ALONE, [["unseeded"]] * 2)
     first, second = (run.last(site, "start-fingerprinted") for site in "01")
