@@ -23,6 +23,8 @@ VARIABLE = "TESTS_FORK_SERVER"
 FORKING = {
     "torch": [
         "tests/cards/test_training.py",
+        "tests/consortium/study/test_mishaps.py",
+        "tests/consortium/study/test_real_nodes.py",
         "tests/consortium/study/test_tutorial.py",
         "tests/consortium/test_tutorial.py",
         "tests/core/group/test_exchange.py::test_a_site_trains_one_model",
@@ -44,6 +46,7 @@ FORKING = {
         "tests/integration/test_jobs.py::test_a_job_teaches_and_learns",
         "tests/integration/test_lifecycle.py::test_what_only_the_user_can_mend",
         "tests/integration/test_main_job.py",
+        "tests/integration/test_member_without_peers.py",
         "tests/integration/test_next_month.py",
         "tests/integration/test_other_ranks.py",
         "tests/integration/test_pretraining_drill.py",

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.errors import MachineError
 from p2pcodistill.simulation.forking.fork import Fork
 from p2pcodistill.simulation.forking.imports import imports_of
-from p2pcodistill.simulation.forking.template import CAN_FORK, Template, Templates
+from p2pcodistill.simulation.forking.template import CAN_FORK, Template
 
 pytestmark = pytest.mark.skipif(not CAN_FORK, reason="nothing is forked elsewhere")
 LINGERING = """
@@ -153,12 +153,6 @@ def test_a_dead_template_is_one_line(tmp_path: Path) -> None:
         os.kill(template.pid, signal.SIGKILL)
         with pytest.raises(MachineError, match=r"could not start script\.py"):
             run(template.folder, tmp_path, "")
-
-
-def test_equal_environments_share_a_template() -> None:
-    with Templates() as templates:
-        first, second, third = (templates.get([], os.environ | {"WORD": word}) for word in "aab")
-        assert first is second is not third
 
 
 @pytest.mark.parametrize(

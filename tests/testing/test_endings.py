@@ -13,6 +13,7 @@ from helpers.patience import GENEROUS_S
 
 from p2pcodistill import testing
 from p2pcodistill.errors import ConfigError, FolderInUseError, GroupError
+from p2pcodistill.simulation.forking.template import Template
 from p2pcodistill.testing.watched import WatchedSite
 
 STUBBORN = """
@@ -234,6 +235,20 @@ async def test_what_a_node_refuses_is_raised_before_the_block(
     with pytest.raises(GroupError, match=message):
         async with testing.sites(script, folder=".", **settings):
             pytest.fail("the block has begun")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="nothing is forked elsewhere")
+async def test_later_blocks_reuse_the_template_of_their_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def templates_of(sites: dict) -> list[Template]:
+        async with testing.sites("train.py", sites, folder=".", flags="--check") as running:
+            return [site.node.template for site in running.values()]
+
+    usual, other = await templates_of({"berlin": {}, "lima": {"environment": {"HF_HOME": "cache"}}})
+    monkeypatch.setenv("PYTEST_CURRENT_TEST", "the next one")
+    assert usual is not other and await templates_of({"berlin": {}}) == [usual]
+    other.close()
+    (renewed,) = await templates_of({"berlin": {"environment": {"HF_HOME": "cache"}}})
+    assert renewed.is_running and not other.is_running
 
 
 async def test_scripts_read_the_project_and_write_for_themselves() -> None:

@@ -128,28 +128,3 @@ class Template:
 
     def __exit__(self, *_error: object) -> None:
         self.close()
-
-
-class Templates:
-    """One template for each distinct set of imports and environment, until this object is closed."""
-
-    def __init__(self) -> None:
-        self._templates: dict[tuple[tuple[str, ...], frozenset[tuple[str, str]]], Template] = {}
-
-    def get(self, imports: Sequence[str], environment: Mapping[str, str]) -> Template:
-        """The template of these arguments, which is started if there is none. Raises MachineError."""
-        key = (*imports,), frozenset(environment.items())
-        if key not in self._templates:
-            self._templates[key] = Template(imports, environment)
-        return self._templates[key]
-
-    def close(self) -> None:
-        """End all templates and their forks."""
-        while self._templates:
-            self._templates.popitem()[1].close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.close()

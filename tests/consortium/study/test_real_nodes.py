@@ -1,4 +1,4 @@
-"""Studies at real nodes, whose scripts start as a user's do, under the mirror's guard."""
+"""Studies at real nodes, whose scripts run under the mirror's guard."""
 
 import contextlib
 import shutil
