@@ -23,6 +23,7 @@ from p2pcodistill.core.telemetry.node_events import (
     GroupStalled,
     NodeStarted,
     NodeStopped,
+    NodeStopping,
     PeerConnected,
     TrafficMeasured,
 )
@@ -146,6 +147,12 @@ def test_a_killed_site_is_not_blocked(tmp_path: Path) -> None:
     write(tmp_path, *TRAINING, PACE)
     write(tmp_path, TrafficMeasured(4_000_000, 2_000_000, {}, {}), ago_s=5.0)
     assert "blocked" not in shown(tmp_path) and as_json(tmp_path)["waits_for"] == []
+
+
+def test_a_member_that_is_stopped_no_longer_waits(tmp_path: Path) -> None:
+    waits = GlobalModelJoined(["tokyo"], 1, False), MembersAwaited(100, ["tokyo"], "pace", 90)
+    write(tmp_path, *TRAINING, *waits, NodeStopping("SIGTERM"), NodeStopped("berlin", "stopped"))
+    assert "waits for" not in shown(tmp_path)
 
 
 def test_all_views_count_the_bytes_of_earlier_launches(tmp_path: Path) -> None:

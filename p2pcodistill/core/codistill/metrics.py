@@ -51,7 +51,7 @@ class _HostScalar:
 class MetricsCollector:
     """One rank's metrics. The rank counts its own launch; the node adds the traffic and the earlier launches of the run."""
 
-    def __init__(self, exchange: Exchange | None) -> None:
+    def __init__(self, exchange: Exchange | TotalsExchange | None) -> None:
         self._exchange = exchange
         self._distillation_loss = _HostScalar()
         self._num_averaged = 0

@@ -61,7 +61,7 @@ def metrics_of(
     is_blocked = blocking_wait(state, now_s) is not None
     yield single("blocked", "Whether training is blocked by other sites (1) or not (0).", float(is_blocked))
     if wait is not None:
-        awaited = {(peer, wait.reason): 1 for peer in wait.members}
+        awaited: dict[tuple[str, ...], float] = {(peer, wait.reason): 1 for peer in wait.members}
         yield _metric("waits_for", "1 for each site that this one waits for.", ["peer", "reason"], awaited)
         yield single("gives_up_in_seconds", "Time until that wait times out.", wait.left_s(now_s))
     yield single("loss", "Training loss, averaged since the last report.", state.loss)

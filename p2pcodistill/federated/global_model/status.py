@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.features import StatePart
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import GroupExited, NodeStopping
 from p2pcodistill.core.telemetry.state.site import Shortfall
 from p2pcodistill.core.telemetry.state.waits import WAITS, names_in_words, wait_in_words
 from p2pcodistill.core.words import named
@@ -123,6 +124,8 @@ class GlobalModelStatus(StatePart):
                 if isinstance(event, MembersAwaited):
                     state.times.note_wait(event.reason if event.members else None, state.time_s)
                     state.note_wait(event.members, event.reason, event.wait_s)
+                elif isinstance(event, NodeStopping | GroupExited):
+                    self.launch.awaited = None
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
                     state.step, state.open_wait = event.step, None
 
