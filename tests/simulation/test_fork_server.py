@@ -155,6 +155,28 @@ def test_a_dead_template_is_one_line(tmp_path: Path) -> None:
             run(template.folder, tmp_path, "")
 
 
+def test_the_exit_functions_and_variables_of_the_templates_libraries_reach_a_fork(tmp_path: Path) -> None:
+    imports = ["import logging.handlers, multiprocessing.util", "import os; os.environ['OF_IMPORT'] = 'set'"]
+    imports.append("import tempfile; tempfile.shared = tempfile.TemporaryDirectory()")
+    code = """
+import logging.handlers, multiprocessing, os, pathlib, tempfile, time
+logging.getLogger().addHandler(logging.handlers.MemoryHandler(9, target=logging.FileHandler("lines")))
+logging.warning(os.environ["OF_IMPORT"])
+def save():
+    time.sleep(0.2)
+    pathlib.Path("saved").touch()
+multiprocessing.get_context("fork").Process(target=save).start()
+own = tempfile.TemporaryDirectory()
+print(tempfile.shared.name, own.name)
+"""
+    with Template(imports, os.environ) as template:
+        status, said = run(template.folder, tmp_path, code)
+    shared, own = map(Path, said.split())
+    assert status == 0 and (tmp_path / "lines").read_text() == "set\n" and (tmp_path / "saved").exists()
+    assert not own.exists()
+    shared.rmdir()
+
+
 @pytest.mark.parametrize(
     ("code", "expected"),
     [
@@ -167,6 +189,7 @@ def test_a_dead_template_is_one_line(tmp_path: Path) -> None:
         ("import datasets, model\nimport numpy", ["import datasets"]),
         ("import csv\nimport numpy", []),
         ("import is_missing\nimport numpy", []),
+        ("import scipy, pytest, numpy", ["import scipy"]),  # installed, as the user's own package may be
         ("import numpy\nprint(", []),
     ],
 )
@@ -176,4 +199,4 @@ def test_a_template_has_the_leading_imports_of_libraries(
     (tmp_path / "datasets").mkdir()
     for name, text in {"script.py": code, "model.py": "", "csv.py": ""}.items():
         (tmp_path / name).write_text(text)
-    assert imports_of(tmp_path / "script.py", {})[1:-2] == expected
+    assert imports_of(tmp_path / "script.py", {})[:-3] == expected

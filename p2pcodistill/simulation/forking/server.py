@@ -42,17 +42,20 @@ def main() -> None:
     environment, usual_path = dict(os.environ), startup.path_without_pythonpath()
     server = _Server(folder, socket.socket(fileno=int(descriptor)))
     server.await_first_request()
+    quick_exit = startup.QuickExit()
     num_imported, num_threads = _import(imports)
     if num_imported < len(imports):  # what that import has left behind cannot be undone
         command = [*sys.orig_argv[: -len(imports) - 1], "child", *imports[:num_imported]]
         os.execve(sys.executable, command, environment)
-    template_pid, imported = os.getpid(), startup.settle_imports()
+    quick_exit.settle_imports()
+    of_imports = dict(os.environ.items() - environment.items() - {(_NVML_CHECK, "1")})
+    template_pid = os.getpid()
     gc.freeze()  # or the collector of each fork would search, and thereby copy, all that is imported
     gc.enable()
     connection = server.serve()
     die_with_parent(template_pid)
     adopt_orphans()  # so that the template only inherits them when this fork ends
-    startup.run(connection, usual_path, num_threads, imported)
+    startup.run(connection, usual_path, num_threads, of_imports, quick_exit)
 
 
 def _import(statements: Sequence[str]) -> tuple[int, int | None]:

@@ -18,7 +18,8 @@ import sys
 import tempfile
 import time
 import types
-from collections.abc import Collection, Sequence
+import weakref
+from collections.abc import Mapping, Sequence
 from importlib.machinery import PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
@@ -36,29 +37,54 @@ def path_without_pythonpath() -> list[str]:
     return [entry for entry in sys.path if entry not in own]
 
 
-def settle_imports() -> frozenset[str]:
-    """In the template, after its imports: returns its modules. In a fork, this would copy 9 MB of shared pages."""
-    importlib.invalidate_caches()
-    return frozenset(sys.modules) - {"__main__", "__mp_main__"}
+class QuickExit:
+    """Ends a fork without taking the template's libraries apart. Make it before their imports: the last function that is
+    registered with `atexit` runs first, and theirs still have to run."""
+
+    def __init__(self) -> None:
+        self.status: int | None = None
+        """The script's exit status; None leaves the exit to the interpreter."""
+        self._of_template: frozenset[str] = frozenset()
+        atexit.register(self._exit)
+
+    def settle_imports(self) -> None:
+        """In the template, after its imports. In a fork, this would copy 9 MB of shared pages."""
+        importlib.invalidate_caches()
+        self._of_template = frozenset(sys.modules) - {"__main__", "__mp_main__"}
+        for finalizer in weakref.finalize._registry:  # type: ignore[attr-defined]
+            finalizer.atexit = False  # all forks share its object, such as a temporary folder
+
+    def _exit(self) -> None:
+        """The script's threads and all `atexit` functions have ended. Destroy its objects, and flush open files."""
+        if self.status is None or WHOLE_EXIT_VARIABLE in os.environ:
+            gc.unfreeze()  # or Triton would report its frozen objects as leaks
+            return
+        _flush_files()  # the collector may close a file before its buffer
+        sys.last_exc = sys.last_value = sys.last_traceback = None  # type: ignore[assignment]
+        for name in [each for each in sys.modules if each not in self._of_template]:
+            del sys.modules[name]
+        gc.collect()
+        _flush_files()
+        os._exit(self.status)
 
 
 def run(
-    connection: socket.socket, usual_path: Sequence[str], num_threads: int | None, imported: Collection[str]
+    connection: socket.socket,
+    usual_path: Sequence[str],
+    num_threads: int | None,
+    of_imports: Mapping[str, str],
+    quick_exit: QuickExit,
 ) -> None:
-    """Become the process that `connection` requests. The template has these `imported` modules, and its torch would have
-    used `num_threads`."""
+    """Become the process that `connection` requests. The template's torch would have used `num_threads`, and its imports
+    have set the variables `of_imports`."""
     with connection:
         data, descriptors, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, MAX_DESCRIPTORS)
     if not data:  # the connection was only to start the imports
         os._exit(0)
     request: Request = json.loads(data)
+    request["environment"] = {**of_imports, **request["environment"]}
     _take_surroundings(request, descriptors)
     _renew_libraries(num_threads)
-    statuses: list[int] = []
-    if WHOLE_EXIT_VARIABLE in os.environ:
-        atexit.register(gc.unfreeze)  # or Triton would report its frozen objects as leaks
-    else:
-        atexit.register(_exit_quickly, statuses, imported)
     try:
         _start_python(request["arguments"], usual_path)
         if request["prepare"] is not None:
@@ -66,13 +92,13 @@ def run(
         _run_main(request["arguments"])
     except SystemExit as error:
         if isinstance(error.code, int | None):
-            statuses.append(error.code or 0)
+            quick_exit.status = error.code or 0
         raise
     except Exception as error:
         _print_uncaught(error)
-        statuses.append(1)
+        quick_exit.status = 1
         raise SystemExit(1) from None
-    statuses.append(0)
+    quick_exit.status = 0
 
 
 def _take_surroundings(request: Request, descriptors: Sequence[int]) -> None:
@@ -161,19 +187,6 @@ def _print_uncaught(error: Exception) -> None:
     sys.last_type, sys.last_traceback = type(error), frames
     sys.audit("sys.excepthook", sys.excepthook, type(error), error, frames)
     sys.excepthook(type(error), error, frames)
-
-
-def _exit_quickly(statuses: Sequence[int], of_template: Collection[str]) -> None:
-    """The script's threads and `atexit` functions have ended. Destroy its objects, and flush the files that remain."""
-    if not statuses:
-        return
-    _flush_files()  # the collector may close a file before its buffer
-    sys.last_exc = sys.last_value = sys.last_traceback = None  # type: ignore[assignment]
-    for name in [each for each in sys.modules if each not in of_template]:
-        del sys.modules[name]
-    gc.collect()
-    _flush_files()
-    os._exit(statuses[0])
 
 
 def _flush_files() -> None:
