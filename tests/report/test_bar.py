@@ -6,6 +6,7 @@ import io
 
 import pytest
 
+from p2pcodistill.core.telemetry.node_events import GroupStalled
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.report.terminal.bar import LINE_INTERVAL_S, MAX_WARNINGS, BarView
@@ -53,6 +54,12 @@ def test_a_terminal_redraws_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_warning_of_all_sites_is_shown_once_and_stays_text() -> None:
     shown = watch(io.StringIO(), "no seed\x1b[2J")
     assert shown.count("ring site 0: warning: no seed") == shown.count("no seed") == 1 and "\x1b" not in shown
+
+
+def test_a_script_that_holds_up_the_simulation_is_named() -> None:
+    with BarView(stream := io.StringIO()) as view:
+        view.update("ring", "3", to_record(GroupStalled(90.0, "downloading")))
+    assert "site 3: warning: " in stream.getvalue() and "no step for 90 s" in stream.getvalue()
 
 
 def test_warnings_that_differ_by_site_are_cut_off() -> None:

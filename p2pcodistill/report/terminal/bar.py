@@ -13,11 +13,13 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.node_events import GroupStalled
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.words import named, printable
 from p2pcodistill.report.terminal.live import redrawn
 from p2pcodistill.report.terminal.plain import MAX_NEWS_CHARACTERS, WARNING_LABEL, time_stamp
+from p2pcodistill.report.terminal.progress import stall_in_words
 from p2pcodistill.report.terminal.run_progress import RunProgress, about
 from p2pcodistill.report.terminal.screen import MAX_BAR_CHARACTERS, bar
 from p2pcodistill.report.terminal.view import is_terminal
@@ -62,6 +64,9 @@ class BarView:
         """See `View.update`."""
         if record.get("event") == WorkerWarned.name:
             self._warn(f"{group} {named(site)}", str(record.get("why")))
+        elif record.get("event") == GroupStalled.name:  # one script holds up all sites
+            stalled = GroupStalled(record["silent_s"], record["last_line"])
+            self._warn(f"{group} {named(site)}", stall_in_words(stalled))
         self._print_if_due()
 
     def show_jobs(self, jobs: RunProgress) -> None:
