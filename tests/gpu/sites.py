@@ -18,6 +18,7 @@ from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group import exchange, joining
+from p2pcodistill.core.group.link import LaunchLink
 from p2pcodistill.core.group.link_messages import (
     EventHappened,
     Finishing,
@@ -40,7 +41,7 @@ INTERVAL_STEPS = 12
 _MAX_POLLS = 20
 
 
-class _Link:
+class _Link(LaunchLink):
     """Stands in for the link to a node: each frame is taken at once, and offered to the other site."""
 
     def __init__(self, _address: str, _token: str, obey: Any) -> None:
