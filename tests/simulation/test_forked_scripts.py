@@ -3,6 +3,7 @@
 import itertools
 import re
 import shutil
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +29,7 @@ from p2pcodistill.simulation.virtual.forked import cores, run_ahead
 from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
 from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptTemplate
 from p2pcodistill.simulation.virtual.job import run_job
+from p2pcodistill.simulation.virtual.pool import MAX_DYING_S, Worker
 
 pytestmark = pytest.mark.skipif(not CAN_FORK, reason="only Linux lets PyTorch outlive a fork")
 
@@ -281,6 +283,28 @@ def test_a_script_that_hangs_is_ended_with_its_programs(project: Project) -> Non
     pids = [*map(int, re.findall(r"waits for (\d+) (\d+)", str(raised.value))[0])]
     left = [each for each in psutil.process_iter(["status"]) if each.pid in pids]
     assert all(each.info["status"] == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(left, 1)[1])
+
+
+def test_a_stopped_job_leaves_no_link_out_of_its_folder(project: Project) -> None:
+    folder = project.folder / "runs" / "stopped"
+    (folder / "arm-seed0").mkdir(parents=True)
+    write_scenario(project.scenario(AVERAGED, [["sleeps"]] * 2), None, folder)
+
+    def links_out() -> list[Path]:
+        return [path for path in folder.rglob("*") if not path.resolve().is_relative_to(folder.resolve())]
+
+    with (folder / "lock").open("ab") as lock:
+        worker = Worker(folder, folder / "log", lock, project.template.environment)
+        try:
+            worker.begin(0, seat=0, num_threads=1, log=folder / "log")
+            while not links_out():
+                worker.wait()
+                assert worker.poll(0) is None, (folder / "log").read_text()
+        finally:
+            worker.end(MAX_DYING_S)
+    assert not links_out() and not [*folder.glob("*/.frames*")]
+    while psutil.Process(project.template.pid).children():  # a fork that was just being started
+        time.sleep(0.05)
 
 
 def test_much_output_is_cut(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:

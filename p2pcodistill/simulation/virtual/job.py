@@ -13,6 +13,7 @@ import importlib
 import io
 import os
 import select
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -47,6 +48,7 @@ _LOOK_INTERVAL_S = 0.05
 
 def main(arguments: Sequence[str]) -> int:
     """Run the jobs requested on standard input side by side, each in a fork of this process, until that input ends.
+    Jobs that still run then get SIGTERM.
 
     A request is a line with the job's index in `make_jobs`, its seat, its number of threads and the file for its output. The
     answer, a line on standard output, is that index and the exit status. `arguments` are the PID of the process to die with,
@@ -76,6 +78,10 @@ def main(arguments: Sequence[str]) -> int:
         if not select.select([requests], [], [], _LOOK_INTERVAL_S)[0]:
             continue
         if not (request := requests.readline()):
+            for pid in running:
+                os.kill(pid, signal.SIGTERM)
+            for pid in running:  # they would die with this process
+                os.waitpid(pid, 0)
             return 0
         index, seat, num_threads, log = request.decode().rstrip("\n").split(" ", 3)
         if (pid := os.fork()) == 0:

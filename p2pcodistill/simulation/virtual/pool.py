@@ -92,12 +92,14 @@ class Worker:
         self._statuses |= {int(job): int(status) for job, status in map(bytes.split, answers)}
         return self._statuses.pop(index, self._own_status)
 
-    def end(self) -> None:
-        """Kill the worker and everything that its jobs have started."""
+    def end(self, grace_s: float = 0.0) -> None:
+        """Kill the worker and everything that its jobs have started, after they have had `grace_s` to clean up."""
+        self._requests.close()  # which stops the jobs
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(grace_s)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
-        self._requests.close()
         self._answers.close()
 
 
@@ -163,7 +165,7 @@ class VirtualJobs:
                 self._collect()
         finally:
             if self._worker is not None:
-                self._worker.end()
+                self._worker.end(0.0 if self._template is None else MAX_DYING_S)  # scripts have mirrors
             for signum, handler in handlers.items():
                 signal.signal(signum, handler)
         return self._stopped_by

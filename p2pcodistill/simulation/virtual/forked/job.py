@@ -6,6 +6,8 @@ import contextlib
 import functools
 import math
 import shutil
+import signal
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -82,14 +84,17 @@ class ForkedJob:
 
     def run(self) -> None:
         """Train to the end. Raises UserError, after all scripts have ended, if one has failed or left nothing to compare,
-        or if a fault never happened."""
+        or if a fault never happened. SIGTERM raises SystemExit, so that the mirrors lose their links to the user's files."""
         with contextlib.ExitStack() as cleanup:
+            handler = signal.signal(signal.SIGTERM, lambda signum, _frame: sys.exit(128 + signum))
+            cleanup.callback(signal.signal, signal.SIGTERM, handler)
             cleanup.callback(self._scripts.close)
             make_folder(self._frames_folder)
             cleanup.callback(shutil.rmtree, self._frames_folder)
             self._seat_scripts(cleanup.enter_context(Ports()))
             for ranks in self._ranks.values():
                 cleanup.callback(ranks.close)
+            cleanup.callback(signal.signal, signal.SIGTERM, signal.SIG_IGN)  # while the others run
             self._scripts.start()
             self._run.clock.call_later(STUCK_S, self._require_progress)
             self._run.run(math.inf, is_over=self._is_over)
