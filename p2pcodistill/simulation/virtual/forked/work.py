@@ -1,19 +1,22 @@
 """In a fork: what teachers and validation cost in virtual time, by the work of their forward passes.
 
-The work of a pass is the size of its input times the parameters of the module. It is compared with that of the passes of an
-update, whose time is given. Nothing is timed, so the same script is always charged the same.
+The work of a pass is compared with that of the passes of an update, whose time is given. If both call the same model, that
+goes by the size of its input, which also works for compiled and fused models. If one calls the model's parts instead, the
+inputs are not comparable, and it goes by the multiplications in the layers. Nothing is timed, so the same script is always
+charged the same.
 """
 
 from __future__ import annotations
 
+import math
 import statistics
 import threading
 import time
 import warnings
 from collections import defaultdict, deque
 from collections.abc import Callable
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
@@ -31,16 +34,36 @@ _NUM_COMPARED_UPDATES = 5
 _MEASURED: tuple[Activity, ...] = ("teachers", "validation", "exchanges")
 
 
+class _Size(NamedTuple):
+    """A fan-in is the number of multiplications for each element of an output."""
+
+    num_parameters: int
+    fan_in: int
+    own_fan_in: int
+    """Without the submodules."""
+
+
+@dataclass(slots=True)
+class _Work:
+    """Of one outermost call, or of several."""
+
+    num_parameters: int = 0
+    """Of the largest module."""
+    by_inputs: int = 0
+    by_layers: int = 0
+
+
 class WorkMeter:
-    """Counts the outermost calls of modules on this thread. Those that `stopwatch` does not take for the script's own
-    training go to `charge`, in forward passes of an update."""
+    """Counts the calls of modules on this thread. Those that `stopwatch` does not take for the script's own training go to
+    `charge`, in forward passes of an update."""
 
     def __init__(self, stopwatch: Stopwatch, charge: Callable[[Activity, float], None]) -> None:
         self._stopwatch, self._charge = stopwatch, charge
         self._thread = threading.get_ident()
-        self._depth = self._of_update = 0
-        self._of_last_updates: deque[int] = deque(maxlen=_NUM_COMPARED_UPDATES)
-        self._num_parameters = WeakKeyDictionary[nn.Module, int]()
+        self._calls: list[int] = []  # for each that is under way, the work of the layers that it has called
+        self._of_update = _Work()
+        self._of_last_updates: deque[_Work] = deque(maxlen=_NUM_COMPARED_UPDATES)
+        self._sizes = WeakKeyDictionary[nn.Module, _Size]()
         # Hooks on the model would miss the calls of its parts, and be copied and saved with it.
         register_module_forward_pre_hook(self._before_call)
         register_module_forward_hook(self._after_call, with_kwargs=True, always_call=True)
@@ -48,36 +71,60 @@ class WorkMeter:
 
     def end_update(self) -> None:
         """Call this after each update."""
-        if self._of_update:
+        if self._of_update.by_inputs:
             self._of_last_updates.append(self._of_update)
-        self._of_update = 0
+            self._of_update = _Work()
 
     def _before_call(self, _module: nn.Module, _arguments: Any) -> None:
         if not torch.compiler.is_compiling() and threading.get_ident() == self._thread:
-            self._depth += 1
+            self._calls.append(0)
 
     def _after_call(self, module: nn.Module, *call: Any) -> None:
         """`call` ends with the output. After an exception, PyTorch leaves out the keywords."""
-        if not torch.compiler.is_compiling() and threading.get_ident() == self._thread:
-            self._depth = max(0, self._depth - 1)
-            # Activation checkpointing calls parts of the model again in the backward pass.
-            if not self._depth and torch._C._current_graph_task_id() == -1:
-                self._count(self._work_of(module, call[:-1]))
+        if torch.compiler.is_compiling() or threading.get_ident() != self._thread or not self._calls:
+            return
+        by_layers = self._calls.pop()
+        if (size := self._sizes.get(module)) is None:
+            size = self._sizes[module] = _size_of(module)
+        if fan_in := size.own_fan_in if by_layers else size.fan_in:  # a fused module calls no layers
+            by_layers += fan_in * _largest(call[-1])
+        if self._calls:
+            self._calls[-1] += by_layers
+        # Activation checkpointing calls parts of the model again in the backward pass.
+        elif size.num_parameters and torch._C._current_graph_task_id() == -1:
+            self._count(_Work(size.num_parameters, size.num_parameters * _largest(call[:-1]), by_layers))
 
-    def _work_of(self, module: nn.Module, inputs: Any) -> int:
-        if (num_parameters := self._num_parameters.get(module)) is None:
-            sizes = (each.numel() for each in module.parameters() if not nn.parameter.is_lazy(each))
-            num_parameters = self._num_parameters[module] = sum(sizes)
-        return num_parameters * max((each.numel() for each in all_tensors(inputs)), default=1)
-
-    def _count(self, work: int) -> None:
-        activity = self._stopwatch.activity
+    def _count(self, work: _Work) -> None:
+        activity, update = self._stopwatch.activity, self._of_update
         if activity is None or activity == "training":
-            self._of_update += work
-        elif work:
-            # An update that is compiled as a whole shows no work.
-            usual = statistics.median(self._of_last_updates or [self._of_update or work])
-            self._charge(activity, work / usual / (FORWARD_SHARE if torch.is_grad_enabled() else 1))
+            update.num_parameters = max(update.num_parameters, work.num_parameters)
+            update.by_inputs += work.by_inputs
+            update.by_layers += work.by_layers
+            return
+        # An update that is compiled as a whole shows no work.
+        usual = self._of_last_updates or [update if update.by_inputs else work]
+        if any(each.num_parameters == work.num_parameters for each in usual):
+            num_passes = work.by_inputs / statistics.median(each.by_inputs for each in usual)
+        else:
+            num_passes = work.by_layers / max(1, statistics.median(each.by_layers for each in usual))
+        self._charge(activity, num_passes / (FORWARD_SHARE if torch.is_grad_enabled() else 1))
+
+
+def _size_of(module: nn.Module) -> _Size:
+    def shapes(*, recurse: bool) -> list[torch.Size]:
+        return [each.shape for each in module.parameters(recurse) if not nn.parameter.is_lazy(each)]
+
+    return _Size(
+        sum(map(math.prod, shapes(recurse=True))),
+        sum(math.prod(shape[1:]) for shape in shapes(recurse=True)),
+        sum(math.prod(shape[1:]) for shape in shapes(recurse=False)),
+    )
+
+
+def _largest(tensors: Any) -> int:
+    """The number of elements in the largest of them, and at least 1."""
+    found = [tensors] if isinstance(tensors, torch.Tensor) else all_tensors(tensors)
+    return max([1, *(each.numel() for each in found)])
 
 
 class ProcessorShares:
