@@ -140,8 +140,12 @@ class Signer:
             self._work.clear()
             while self._waiting:
                 ready, source = self._waiting.popleft()
-                await retrying(source, functools.partial(self.take, ready, source))
+                await retrying(source, functools.partial(self._take_in, self._launch, ready, source))
             self._idle.set()
+
+    async def _take_in(self, launch: int, ready: FrameReady | ReferenceReady, source: Path) -> None:
+        if launch == self._launch:  # a retry may come after the launch that made the frame
+            await self.take(ready, source)
 
     async def take(self, ready: FrameReady | ReferenceReady, source: Path | bytes) -> None:
         """Publish or refuse one frame, and report which to rank 0. The one before must have been taken."""

@@ -244,6 +244,19 @@ async def test_the_last_frame_is_stored_once_the_disk_has_room(tmp_path, monkeyp
     desk.store.close()
 
 
+async def test_a_retry_drops_the_frame_of_a_launch_that_has_ended(tmp_path):
+    async def after_relaunch(_source, write):
+        desk.signer.begin_launch()
+        await write()
+
+    desk = Desk(tmp_path)
+    task = asyncio.create_task(desk.signer.run(after_relaunch))
+    await desk.publish(desk.ready(50))
+    task.cancel()
+    assert desk.answers == [] and desk.announced == []
+    desk.store.close()
+
+
 async def test_the_whole_chain_is_renewed_and_goes_on_under_the_new_incarnation(tmp_path):
     async with running(Desk(tmp_path)) as desk:
         await desk.publish(

@@ -104,7 +104,7 @@ class FrameFiles:
         except OSError:
             move(staged, source)  # for another attempt
             raise
-        sync(staged)
+        sync(staged)  # not retried: after a failed fsync, the next one may succeed although the data are lost
 
     def open_partial(self, signed: SignedManifest, *, is_new: bool) -> PartialFrame:
         """See `StorageBackend`."""
