@@ -30,12 +30,19 @@ def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:
 
 def fork_ranks(rank_main: Callable[[int, Path], None], num_ranks: int = 2) -> NoReturn:
     """Call `rank_main` with each rank and the folder, each in a process of its own. One that fails ends the others."""
+    pids = set()
     for rank in range(num_ranks):
-        if not os.fork():
+        if not (pid := os.fork()):
             die_with_parent()
             if torch := sys.modules.get("torch"):
                 # PyTorch renews its thread pool after a fork without a lock, so two new threads must not be first.
                 torch.set_num_threads(torch.get_num_threads())
             rank_main(rank, Path(sys.argv[1]))
             sys.exit(0)
-    sys.exit(any(os.wait()[1] for _ in range(num_ranks)))
+        pids.add(pid)
+    while pids:
+        pid, status = os.wait()  # a fork of the server also adopts what its ranks leave behind
+        if pid in pids and status:
+            sys.exit(1)
+        pids.discard(pid)
+    sys.exit(0)
