@@ -73,11 +73,13 @@ class Gossip:
     """The protocol state of one site.
 
     It starts from the site's `role` and the `stored_state` on its disk, and exchanges signed statements on the `topics`.
+    The site's *teachers* are the sites that it learns from, and its *students* learn from it. A frame's *origin* is the
+    site that has published it. A peer is *ready* once its handshake has been accepted.
 
     At most `window_bytes` are requested from a peer and outstanding, and no peer may request more than that in one
     message. Requests to a peer that is silent for `stall_timeout_s` are repeated. A teacher that has been disconnected
     for `relay_after_s` is fetched through other peers. A peer that is silent for `ping_interval_s` is pinged. `verify`
-    checks every manifest.
+    checks every *manifest*, the signed description of a frame and its chunks.
     """
 
     def __init__(
@@ -186,7 +188,8 @@ class Gossip:
 
     @property
     def incarnation(self) -> int:
-        """The incarnation that this site publishes under."""
+        """The first part of the versions that this site publishes. It increases with each launch of the ranks, so that new
+        versions are newer even if steps are repeated."""
         return self._publishing.incarnation
 
     @property
@@ -196,7 +199,7 @@ class Gossip:
 
     @property
     def links(self) -> dict[str, LinkEstimate]:
-        """The estimates of the links with peers, from downloads."""
+        """The bandwidth and round-trip time of the link to each peer, estimated from downloads."""
         return self._transfers.links
 
     @property
@@ -206,8 +209,8 @@ class Gossip:
 
     @property
     def students_finished(self) -> bool:
-        """Whether every trusted student has signed that its training is over, and has not been launched again since.
-        To a site that only teaches, it is enough that a student has its frames."""
+        """Whether every trusted student has signed that its training is over, and has not been launched again since. If
+        this site only teaches and does not train, a student also counts once it has the site's frames."""
         return not self._students_to_serve()
 
     def _students_to_serve(self) -> list[str]:
@@ -216,8 +219,8 @@ class Gossip:
 
     @property
     def teachers_notified(self) -> bool:
-        """Whether every trusted teacher has finished itself, or is connected, or its relay is. If this site has finished,
-        they have then been notified."""
+        """Whether every trusted teacher has finished, is connected, or is reached through a relay. If so, no teacher can
+        miss the statement that this site has finished."""
         return all(
             teacher in self._ready or self._sharing.has_relay(teacher) or self._is_done(teacher)
             for teacher in self._teachers
@@ -229,7 +232,7 @@ class Gossip:
         return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
 
     def restate(self, members: Iterable[str], topology_digest: bytes) -> None:
-        """See `Handshake.restate`."""
+        """Use these members and this topology in future handshakes. Established sessions continue."""
         self._handshake.restate(members, topology_digest)
 
     def fetches_directly(self, peer: str) -> bool:
@@ -241,14 +244,15 @@ class Gossip:
         return self._announcements.newest.get(origin)
 
     def _is_fetching(self, teacher: str) -> bool:
-        """A download that waits for ranks which have yet to start must not delay the teacher's exchanges."""
+        """Whether a frame of `teacher` is being downloaded. A download that is paused until this site's ranks start does
+        not count, because it must not delay the teacher's exchanges."""
         if not self._transfers.is_fetching(teacher):
             return False
         download = self._transfers.plan(teacher).download
         return self.pacing.own is not None or download is None or not download.is_paused
 
     def _is_told(self, student: str) -> bool:
-        """Whether no announcement of this site's frames is held back from a ready `student`."""
+        """Whether this site announces its frames to the ready `student`, and does not withhold them."""
         return self._withholding.allows(student, self._site)
 
     def _is_done(self, member: str) -> bool:
@@ -259,8 +263,8 @@ class Gossip:
         return self._withholding.allows(peer, origin)
 
     def frames_in_use(self, now_s: float) -> frozenset[str]:
-        """The frames that the store must not prune: this site's own chain, what it relays, and what is being fetched, here
-        or by a peer."""
+        """The frames that the store must not prune: this site's own chain of a keyframe and its deltas, what it relays,
+        and what is being fetched, here or by a peer."""
         chains = [
             self._publishing.served,
             self._recovery.fetched,
@@ -446,7 +450,7 @@ class Gossip:
         return []
 
     def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
-        """Verify an announcement, and attribute the fault if it is refused. Raises RefusedError."""
+        """Verify an announcement. If it is invalid, decide which site is at fault. Raises RefusedError."""
         origin = claimed_origin(announce.body)
         if origin == self._site and announce.num_more is not None and self._is_flooded:
             return self._recovery.hear(peer, announce, now_s)
@@ -577,6 +581,6 @@ class Gossip:
 
 
 def _credible(claimed_incarnation: int, known_incarnation: int) -> int:
-    """The incarnation that a peer claims to have seen of a site, or 0 if it is too far beyond the known one."""
+    """The incarnation of a site that a peer claims to have seen, or 0 if the claim is implausibly high."""
     is_credible = claimed_incarnation <= max(MAX_CREDIBLE_INCARNATION, known_incarnation)
     return claimed_incarnation if is_credible else 0

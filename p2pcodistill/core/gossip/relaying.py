@@ -2,7 +2,9 @@
 connect to.
 
 A frame's *origin* is the site that has published it, and its *students* are the sites that learn from it. Frames are
-forwarded to the origin's other students, and to the peers for which this site is a relay.
+forwarded to the origin's other students, and to the peers for which this site is a relay. A *path* is a sequence of
+frames that leads from the version that a peer holds to a newer one. An origin's *listeners* are the peers to which this
+site forwards its frames.
 """
 
 from __future__ import annotations
@@ -109,7 +111,8 @@ class FrameForwarder:
         finishing: FinishedMembers,
         relay_after_s: float,
     ) -> None:
-        """The keys of the `members` and the `ready` peers change outside. The rest is as in `Gossip`."""
+        """The caller keeps the keys of the `members` and the `ready` peers up to date. The other arguments are as in
+        `Gossip`."""
         self._site, self._members, self._ready = role.name, members, ready
         self._teachers, self._students_of = dict.fromkeys(role.teachers), role.students_of
         self._announcements, self._transfers = announcements, transfers
@@ -136,7 +139,7 @@ class FrameForwarder:
         self._untold: dict[str, None] = {}  # origins of frames that not everyone has been told of
 
     def is_over(self, origin: str) -> bool:
-        """Whether `origin` was relayed once and no longer is: frames of it that still arrive are not an offence."""
+        """Whether this site has stopped relaying `origin`. Frames of it that still arrive are no protocol violation."""
         return origin in self._once_relayed and origin not in self.relayed
 
     def has_relay(self, teacher: str) -> bool:
@@ -184,8 +187,8 @@ class FrameForwarder:
         return actions
 
     def revoke(self, member: str, *, is_retired: bool) -> list[Action]:
-        """Look for no way to `member` any more. Unless it is a teacher that `is_retired`, also stop passing on its frames,
-        and stop asking others for them."""
+        """Stop looking for a relay to `member`. Unless it is a teacher that `is_retired`, also stop passing on its
+        frames, and stop asking others for them."""
         actions = [*self._dismiss_relay(member), *self._turn_away(member)]
         if is_retired and member in self._teachers:
             return actions
@@ -428,7 +431,8 @@ class FrameForwarder:
         return self._tell_parts(download)
 
     def store(self, frame_id: str, held: Version | None, now_s: float) -> list[Action]:
-        """A frame that was fetched is in the store, whose chain of its origin now leads to `held`."""
+        """Note that a fetched frame has been stored. `held` is the newest version of its origin that the store can now
+        decode."""
         download = self._transfers.downloads.get(frame_id)
         if download is None or not download.is_completing:
             return []
@@ -606,8 +610,9 @@ class FrameForwarder:
 
 
 def _last_checkpoint(frames: Sequence[SignedManifest], held: Version | None) -> Version | None:
-    """The version to which a peer that has `held` is led first, if the newest of `frames` is a fragment: its origin may have
-    died before the record. None: the newest."""
+    """The version to send first to a peer that has `held`, or None for the newest. If the newest of `frames` is only a
+    fragment of a checkpoint, this is the last complete checkpoint, because the origin may have died before completing the
+    next."""
     chain = shortest_chain(frames) if frames[-1].part is FramePart.FRAGMENT else []
     return chain[-1].version if chain and (held is None or held < chain[-1].version) else None
 

@@ -28,7 +28,7 @@ class Thread(Protocol):
         """Make `call` after those before it, unless the thread is closed. In virtual time, make it at once."""
 
     def sleep(self, duration_s: float) -> bool:
-        """Within a call: let time pass. Returns False if it cannot."""
+        """Sleep within a call on this thread. In virtual time, return False without sleeping."""
 
     def close(self) -> None:
         """Make the calls that are waiting, and end. Safe to call twice."""
@@ -51,8 +51,8 @@ def submit[T](thread: Thread, call: Callable[[], T]) -> Future[T]:
 
 
 class _DaemonThread:
-    """Not an executor: Python waits for those before the handlers at exit, but this has to work until one of them closes
-    it."""
+    """A `Thread` that keeps working until an `atexit` handler closes it. An executor would not do, because Python shuts
+    executors down before it runs these handlers."""
 
     def __init__(self, name: str) -> None:
         self.is_closed = False
@@ -91,9 +91,9 @@ def _create(path: Path) -> Iterator[BinaryIO]:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A rank's clock, threads and files. `create` opens a file in the outbox, which gets its final name when it is
-    complete, and is removed if writing fails. `wait` is `threading.Event.wait`, for the events that an answer of the node
-    sets."""
+    """A rank's clock, threads and files. `create` opens a file in the *outbox*, the folder from which the node takes
+    checkpoints. The file gets its final name when it is complete, and is removed if writing fails. `wait` is
+    `threading.Event.wait`, for the events that an answer of the node sets."""
 
     clock: Callable[[], float]
     start_thread: Callable[[str], Thread]

@@ -102,8 +102,8 @@ class SiteRuntime:
         services: Sequence[Service[Any, Any]] = (),
         kept: StatementStore | None = None,
     ) -> None:
-        """The site exchanges signed statements on the topics of its `services`, and the newest are `kept` in that store.
-        Without such a store, it exchanges none."""
+        """The site exchanges signed statements on the topics of its `services`, and stores the newest in `kept`. If
+        `kept` is None, it exchanges none."""
         self.role, self.world, self._services, self._kept = role, world, services, kept
         topics = {} if kept is None else {withholding.TOPIC_NAME: withholding.TOPIC}
         for service in services:
@@ -187,7 +187,7 @@ class SiteRuntime:
         return RunFinished(why, "" if role.has_lead else next_run_name(role.run), is_complete, refused_step)
 
     def attempts_known(self, *, may_resume: bool = True) -> AttemptsKnown:
-        """The message for the ranks about their own training attempt and their teachers'."""
+        """The message that informs the ranks of the known training attempts of this site and of its teachers."""
         attempts, incarnation = self.gossip.attempts, self.gossip.incarnation
         if (last := attempts.last) is not None:
             own = self._store.frames(self.role.name)
@@ -285,7 +285,7 @@ class SiteRuntime:
                 await self.feed_locked(gossip.MemberRevoked(member, why or status.in_words, is_retired))
 
     async def break_chain(self, broken: ChainBroken) -> None:
-        """The ranks could not decode a teacher's checkpoint, or the site's own."""
+        """Handle the ranks' report that they could not decode a checkpoint, of a teacher or of this site."""
         if not self.offers.is_broken_by(broken):
             return
         async with self._lock:
@@ -306,7 +306,7 @@ class SiteRuntime:
                 await service.on_rank_message(message)
 
     def flush(self) -> None:
-        """Report all that has been counted and not reported yet."""
+        """Log the refusals and measurements that have been counted, but not logged yet."""
         self._refusals.flush(math.inf)
         self.measurements.flush()
 
@@ -332,7 +332,7 @@ class SiteRuntime:
         self.moved.set()
 
     async def _announce(self, signed: SignedManifest) -> None:
-        """A frame of this site's ranks is in the store."""
+        """Pass a newly stored frame of this site to gossip, and offer it to the ranks if they read their own frames."""
         if self._store.record.finished_with:  # the run goes on
             await self.world.aside(self._store.record.save_finish)
         await self.feed_locked(gossip.OwnFrameStored(signed))
@@ -345,7 +345,8 @@ class SiteRuntime:
             await self.world.ranks.send(FrameOffered(offer))
 
     async def _keep_checkpoint(self, manifest: Manifest, source: Path | bytes) -> None:
-        """Store a frame of the ranks' checkpoint of the logs, and prune these after the last. Raises RefusedError."""
+        """Store one frame of the checkpoint that compacts the members' logs of sparse updates (see `compaction`). After
+        its last frame, prune the logs. Raises RefusedError."""
         if not manifest.version.step:
             self._checkpoint_number = self.compaction.next_number()
         signed = self.world.sign(
@@ -364,7 +365,7 @@ class SiteRuntime:
             await self._prune(self.world.clock())
 
     async def offer_checkpoint(self, origin: str = CHECKPOINT) -> None:
-        """With the lock: the store has another checkpoint of the logs, or none."""
+        """Renew the offers to the ranks after the logs' checkpoint was replaced or dropped. The caller holds the lock."""
         self.offers.withdraw(origin)
         for offer in (*self.offers.renew_logs(), self.offers.extend(origin)):
             if offer is not None:
@@ -474,8 +475,12 @@ class SiteRuntime:
         return [gossip.FetchRefused(frame_id, NoRoomError.reason, FULL_DISK)]
 
     def _require_room(self, origin: str) -> None:
-        """Raise OversizedError if `origin` is only relayed, and the store would fill up once its chain of series has grown.
-        A record gives the size, and is announced long before its fragments have arrived. `join` checks the teachers."""
+        """Raise OversizedError if this site only relays `origin`, and the store has no room for that site's future
+        frames.
+
+        A large checkpoint consists of fragments and a *record*, which gives its size and is announced long before the
+        fragments have arrived. For the site's own teachers, `join` checks the room instead.
+        """
         newest, teachers = self.gossip.newest_of(origin), self.role.teachers
         if newest is not None and newest.part is FramePart.RECORD:
             self._series_bytes[origin] = newest.manifest.num_fp16_bytes

@@ -7,8 +7,9 @@ Rank 0 samples every weight tensor where an update begins, and where it ends:
     with an optimizer   its step, or its closure's gradient   the end of its step
     written by hand     the first gradient, or `loss`         the codistiller's `step`
 
-Whatever changes in between is an update, however large it is. All other changes are the script's *writes*, which
-`history` classifies, or the site's own, which it announces by `writing`.
+Whatever changes in between is an update, however large it is. All other changes are *writes*. The library makes its own,
+such as an averaging step, within the context `writing`. `history` decides which of the script's writes are *rollbacks*,
+which restore earlier weights that lack other sites' updates.
 
 An update has happened if an optimizer has made a step that its `GradScaler` has not skipped. In a loop without one, it
 has happened if the weights have changed. Samples on a GPU are copied to the host every few steps, and classified once
@@ -70,8 +71,9 @@ class _Sampled(NamedTuple):
 
 
 class _StepEnded(NamedTuple):
-    """It `is_certain` that the `step` had an update if an optimizer has made one that nothing can have skipped. A fused
-    optimizer skips on the device, if its flag in `overflows` is set. The `checksum` is of all weights."""
+    """The end of a `step`. It `is_certain` to have had an update if an optimizer has made one that cannot have been
+    skipped. A fused optimizer skips an update on the device if its flag in `overflows` is set. The `checksum` covers all
+    weights."""
 
     step: int
     is_by_hand: bool
@@ -108,7 +110,8 @@ class _Step:
 
 
 class UpdateObserver:
-    """Watches `part` at a rank that `observes`. Elsewhere, and without a `part`, it only counts steps.
+    """Watches `part`, the exchanged tensors of a model. Unless this rank `observes` and has a `part`, it only counts
+    steps.
 
     Unless it `judges_writes`, it only counts updates. A checkpoint needs `min_updates` of them.
     """
@@ -155,7 +158,7 @@ class UpdateObserver:
         return self._num_skipped < _MAX_SKIPPED_STEPS
 
     def rest(self) -> None:
-        """No update is about to follow."""
+        """Drop all references to the weights' memory while no update follows, since the script may move or cast them."""
         if self._sampler is not None:
             self._sampler.release()
 
@@ -170,7 +173,8 @@ class UpdateObserver:
     # --- what it is told -------------------------------------------------------------------------------------------------
 
     def before_backward(self) -> None:
-        """The script is computing a training loss. That begins the update of a loop that has shown no gradient."""
+        """Note that the script is computing a training loss. If no optimizer or gradient has been seen, the update begins
+        here."""
         if not (self._has_optimizer or self._had_gradient or is_capturing()):
             self._begin_update()
 
@@ -217,7 +221,7 @@ class UpdateObserver:
             self._queued.append(_Written([] if self._has_optimizer else self._take_checksum()))
 
     def restart_count(self, num_updates: int = 0) -> None:
-        """The weights have just so many updates that have not been sent, as those of a training checkpoint may."""
+        """Reset the count of unsent updates to `num_updates`. The weights of a training checkpoint may contain some."""
         self._judge_all()
         self._timeline.count.forget_after(0)
         for _ in range(num_updates):
@@ -243,8 +247,8 @@ class UpdateObserver:
         return min(self._min_updates, self._timeline.count.after(self._num_steps - num_steps))
 
     def look(self, *, is_final: bool = False) -> None:
-        """Sample what the script has written since its last update, because the weights are about to be sent. If that
-        `is_final`, no training follows, so any write is judged like a load."""
+        """Sample what the script has written since its last update, because the weights are about to be sent. With
+        `is_final`, no training follows, so any write is classified like a `load_state_dict`."""
         if self._judges_writes:
             self._has_loaded |= is_final
             self._sample_writes()
@@ -256,14 +260,14 @@ class UpdateObserver:
         return [*self._timeline.rollbacks]
 
     def num_undone_steps(self) -> int | None:
-        """How far back the furthest of the `rollbacks` that are known leads; None if there is none."""
+        """The number of steps that the furthest known rollback has undone, or None if there is no rollback."""
         self._judge_arrived()
         return max(
             (self._num_steps - each.num_steps for each in self._timeline.rollbacks.values()), default=None
         )
 
     def forget_rollbacks(self, names: Collection[str]) -> None:
-        """Those of these tensors have been dealt with."""
+        """Forget the rollbacks of these tensors, which the caller has handled."""
         with self._lock:
             for name in names:
                 self._timeline.rollbacks.pop(name, None)
@@ -286,11 +290,12 @@ class UpdateObserver:
         return (seen := self._peek()) is not None and self._timeline.would_replace(seen)
 
     def would_roll_back(self) -> bool:
-        """Whether these would be a rollback, unless the script swaps its own in again. Likewise."""
+        """Whether the model's present weights would count as a rollback, unless the script restores the trained ones.
+        This waits for a GPU."""
         return (seen := self._peek()) is not None and self._timeline.would_roll_back(seen)
 
     def has_trained(self) -> bool:
-        """Whether any update is known to have changed the weights. Likewise."""
+        """Whether any update is known to have changed the weights. This waits for a GPU."""
         self._judge_all()
         return self._timeline.has_changed
 
@@ -370,7 +375,7 @@ class UpdateObserver:
                 self._watch_gradient(sampler)
 
     def _watch_gradient(self, sampler: WeightSampler) -> None:
-        """That of one weight, near the output. FSDP2 only calls the hooks that follow its own accumulation."""
+        """Hook the gradient of one weight near the output. FSDP2 only calls post-accumulation hooks, so a shard gets one."""
         if self._gradient_hook is not None:
             self._gradient_hook.remove()
         trained = [name for name, each in sampler.weights.items() if each.requires_grad]
@@ -415,7 +420,7 @@ class UpdateObserver:
         self._queued.append(_Sampled(cause, self._num_steps + ends_update, sample, gradient))
 
     def _take_checksum(self) -> list[Tensor]:
-        """Of all weights, unless samples have shown each of the first updates, and all since."""
+        """A checksum of all weights. After the first steps, it is only taken if the samples have ever missed an update."""
         is_needed = self._has_missed or self._num_steps <= _CHECKED_STEPS
         if not is_needed or self._sampler is None or not self._sampler.weights:
             return []
@@ -475,7 +480,8 @@ class UpdateObserver:
 
 
 class _LoadHook:
-    """In a copy or a pickle of the model, it does nothing, and needs no p2pcodistill."""
+    """Notifies the observer of `load_state_dict`. In a copy or a pickle of the model, it does nothing, and needs no
+    p2pcodistill."""
 
     def __init__(self, observer: UpdateObserver) -> None:
         self._observer = weakref.ref(observer)

@@ -49,10 +49,11 @@ ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or 
 class TeacherBank:
     """The teachers of one student, by name. All `ranks` create their banks at the same point.
 
-    `precision` is how the teachers' weights are stored; `float32` means in the student's own dtypes. `halves` keeps their
-    matrices in half precision (see `should_use_half_precision`). `models` has an instance for each teacher with a model
-    definition of its own. With `on_host`, the checkpoints of the others stay in host memory at first. `tries_means` adds
-    one more unallocated copy of the student, in which averaged weights are evaluated before they are accepted.
+    `precision` is how the teachers' weights are stored; `float32` means in the student's own dtypes. With `halves`, the
+    bank may keep their matrices in half precision (see `should_use_half_precision`). `models` has an instance for each
+    teacher whose architecture differs from the student's. With `on_host`, the checkpoints of the remaining teachers stay
+    in host memory at first. `tries_means` adds one more unallocated copy of the student, in which averaged weights are
+    evaluated before they are accepted.
     """
 
     def __init__(
@@ -110,14 +111,14 @@ class TeacherBank:
         return Teacher(unallocated.part, self._kind, {}, unallocated=unallocated)
 
     def follow_local(self) -> None:
-        """After each update: give all copies the student's local tensors."""
+        """After each update: give all copies of the model the student's *local* tensors, which sites do not exchange."""
         for teacher in self.teachers.values():
             teacher.await_arrival()
         for lent in self._lent:
             lent.renew()
 
     def rest(self) -> None:
-        """Before each update: give back the memory of teachers that have been widened."""
+        """Before each update: return the teachers that have been upcast to half precision, which frees memory."""
         for teacher in self.teachers.values():
             if teacher.is_wide:
                 teacher.rest()
@@ -131,7 +132,7 @@ class TeacherBank:
 
     @property
     def teaching(self) -> dict[str, Version]:
-        """The `versions` of those that may teach."""
+        """The `versions` of the teachers that are enabled for distillation."""
         return {name: version for name, version in self.versions.items() if self.teachers[name].teaches}
 
     def check_student(self) -> None:
@@ -145,25 +146,29 @@ class TeacherBank:
             )
 
     def is_like_student(self, name: str) -> bool:
-        """Whether the student could have the weights of the teacher `name`."""
+        """Whether the teacher `name` has the student's architecture."""
         return self.teachers[name].kind is self._kind
 
     @property
     def kinds(self) -> list[str]:
-        """One teacher for each definition."""
+        """The name of one teacher of each architecture."""
         return list({id(self.teachers[name].kind): name for name in reversed(self.teachers)}.values())
 
     def check(self, name: str, reference: Reference) -> None:
-        """Raise SchemaMismatchError unless names, shapes, dtypes and ties match those of the teacher `name`. Raise
-        MalformedError for integers beyond those that the student, or a model of the teacher's own kind, has always had.
-        Raise NoRoomError for matrices that have travelled too wide to be halved, if the teachers only fit halved."""
+        """Check a decoded checkpoint (`reference`) of the teacher `name` before it is loaded.
+
+        Raises SchemaMismatchError unless its names, shapes, dtypes and tied weights match the teacher's. Raises
+        MalformedError if a constant integer buffer, such as a list of indices, leaves the range that it has in this
+        site's model of that architecture. Raises NoRoomError if its matrices were sent in float32, and only fit on the
+        device in half precision.
+        """
         kind = self.teachers[name].kind
         kind.schema.check(reference.schema)
         kind.require_indices(reference, self.student if kind is self._kind else None)
         self._room.claim(name, reference.tensors)
 
     def counters(self) -> list[str]:
-        """The integer buffers that training changes, as far as it shows: `check` accepts any values for them."""
+        """The student's integer buffers that are not known to be constant indices. `check` accepts any values for them."""
         if self._kind is None:
             return []
         indices = self._kind.indices
@@ -174,14 +179,16 @@ class TeacherBank:
         ]
 
     def note_counters(self, names: Iterable[str]) -> None:
-        """Remember what `counters` returned before a restart, whose counts this student may have begun with."""
+        """Mark these buffers as `counters`, as they were before a restart. A resumed student begins with their counts,
+        which would otherwise be taken for constant indices."""
         if self._kind is not None:
             for name in names:
                 self._kind.indices.pop(name, None)
 
     def load(self, name: str, reference: Reference, version: Version) -> None:
-        """On every rank: load a checked reference into the teacher `name`, in the teachers' precision. Its carried state
-        stays. The reference may then change, unless it is in pinned memory: that is kept, or copied in the background."""
+        """On every rank: load a checkpoint that has passed `check` into the teacher `name`, in the teachers' precision.
+        The teacher keeps its recurrent state. The caller may then overwrite `reference`, unless it is in pinned memory,
+        which the bank keeps or copies in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
         teacher.halves.admit(reference.tensors)
         self._room.release(name)
@@ -228,7 +235,8 @@ class TeacherBank:
         return self._transfers[key].distribute(tensors, owners, into=into)
 
     def gather(self, name: str, *, but: Mapping[str, int]) -> None:
-        """On every rank: let all have the tensors of the teacher `name`, `but` for those that have these owners."""
+        """On every rank: send the host tensors of the teacher `name` from their owning ranks to all ranks. A tensor is
+        left out if `but` maps its name to its present owner."""
         teacher = self.teachers[name]
         if (held := teacher.held) is not None:
             sent = {each: rank for each, rank in held.spread.items() if but.get(each) != rank}
@@ -237,7 +245,8 @@ class TeacherBank:
             held.spread = {each: rank for each, rank in held.spread.items() if each not in sent}
 
     def bring_to_device(self, name: str) -> bool:
-        """On every rank: let the copy with this name run. Returns False, on all ranks, if it does not fit on any."""
+        """On every rank: allocate the copy `name` on the device, and load its checkpoint. Returns False on all ranks if
+        any rank has no room for it."""
         slot = self._slots[name]
         if slot.unallocated is None or (slot.is_allocated and not slot.is_on_host):
             return True
@@ -268,13 +277,14 @@ class TeacherBank:
         return slot.is_allocated
 
     def borrow(self, name: str) -> None:
-        """On any rank: give a teacher on the host a model with weights of its own, if that fits, until `give_back`."""
+        """On any rank: if the teacher's checkpoint is on the host, allocate a model for it until `give_back`, if one
+        fits."""
         teacher = self.teachers[name]
         if not teacher.is_allocated and self._allocate(teacher) and (held := teacher.held) is not None:
             teacher.fill(each for each in held.tensors.items() if each[0] not in held.spread)
 
     def give_back(self, name: str) -> None:
-        """Free that model, unless it has been put to other use."""
+        """Free the model from `borrow`, unless the script has been given it or the teacher has moved to the device."""
         teacher = self.teachers[name]
         if (
             teacher.unallocated is not None
@@ -285,8 +295,9 @@ class TeacherBank:
             teacher.unallocated.free()
 
     def models(self, names: Iterable[str]) -> dict[str, nn.Module]:
-        """For the script, on any rank: the models of these loaded teachers, which follow their checkpoints from now on.
-        Raises ConfigError if one does not fit, or if its tensors are spread and the other ranks do not ask, too."""
+        """For the script, on any rank: the models of these loaded teachers. Later checkpoints are loaded into them, too.
+        Raises ConfigError if one does not fit, or if its tensors are split among the ranks and not all of them make this
+        call."""
         for name in (names := [*names]):
             teacher = self.teachers[name]
             teacher.is_shown, held = True, teacher.held
@@ -307,8 +318,8 @@ class TeacherBank:
         return {name: self.teachers[name].module for name in names}
 
     def copy_student(self, *, like: str) -> bool:
-        """On every rank: give the model for trials the student's tensors, and the state that the teacher `like` carries.
-        Returns False if there is no room for that model."""
+        """On every rank: fill the copy in which averaged weights are evaluated with the student's tensors, and with the
+        recurrent state of the teacher `like`. Returns False if there is no room for that copy."""
         if not self.bring_to_device(MEAN):
             return False
         mean = self._slots[MEAN]
@@ -319,8 +330,8 @@ class TeacherBank:
 
     @contextlib.contextmanager
     def opened(self, name: str) -> Iterator[dict[str, Tensor]]:
-        """The tensors of the teacher `name` that travel, as exactly as they are stored here; only valid within this
-        context. They may be on the host, and those of other `owners` on the meta device."""
+        """Yield the exchanged tensors of the teacher `name`, without further rounding. They are only valid within this
+        context. They may be on the host, and those that another rank owns (see `owners`) on the meta device."""
         teacher = self._slots[name]
         if (held := teacher.held) is not None:
             yield held.tensors | {name: held.tensors[of] for name, of in teacher.kind.schema.aliases.items()}
@@ -340,7 +351,7 @@ class TeacherBank:
                     target.copy_(kept[tensor_name])
 
     def event_of(self, verdict: GateDecision, step: int) -> TeacherGated | TeacherReadmitted:
-        """What reports a verdict on the version of a teacher that is in use after `step` updates."""
+        """The event that logs the gate's `verdict`, which excludes or readmits a teacher, after `step` updates."""
         name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
         version = self.versions.get(name, Version(0, 0))
         if verdict.is_gated:
@@ -348,7 +359,7 @@ class TeacherBank:
         return TeacherReadmitted(step, name, *version, *losses)
 
     def state_dict(self) -> dict[str, Any]:
-        """The teachers' versions and carried states. The weights themselves are in the node's store."""
+        """The teachers' versions and recurrent states. The weights themselves are in the node's store."""
         return {
             name: {"version": list(teacher.version), "state": teacher.state}
             for name, teacher in self.teachers.items()
@@ -356,7 +367,7 @@ class TeacherBank:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Restore the carried states of those that are still teachers. Their weights have to be loaded again."""
+        """Restore the recurrent states of the sites that are still teachers. Their weights have to be loaded again."""
         self.follow_local()
         for name, teacher in self.teachers.items():
             if name in saved:

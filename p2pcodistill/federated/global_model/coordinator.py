@@ -1,5 +1,9 @@
 """Rank 0's side of the global model: it runs the outer steps and processes incoming contributions, and then instructs all
-ranks how to update their weights."""
+ranks how to update their weights.
+
+The *correction* is the flat vector that is subtracted from the weights at a sync, and a *turn* is a group of the model's
+fragments that are synced together. `syncing` describes both.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class Coordinator:
     """Drives the site's `LocalMember`. With a `background` thread, all passes over the weights during training run there.
     Between `collect` and the next job, the training thread has exclusive use of the member and the correction.
 
-    The members in `gone` had finished far ahead when the training checkpoint was written.
+    The members in `gone` had already finished, far ahead of this site, when the training checkpoint was written.
     """
 
     def __init__(
@@ -153,7 +157,7 @@ class Coordinator:
 
     @property
     def gone(self) -> list[str]:
-        """The members that have finished far ahead."""
+        """The members that have finished their training far ahead of this site."""
         others = self.member.others
         finished = (name for name in self._far_ahead if name in others and others[name].is_final)
         return sorted({*self._gone, *finished})
@@ -213,9 +217,13 @@ class Coordinator:
         measured_again: frozenset[int],
         is_rolled_back: Callable[[], bool],
     ) -> None:
-        """Subtract the global model from the copied weights of these `turns`, and pass this pseudo-gradient to the member.
-        The correction does not follow the global model in the turns that will be `measured_again`. If the script's last
-        steps turn out to have rolled the weights back, they have no pseudo-gradient."""
+        """Subtract the global model from the copied weights of these `turns`, and pass this pseudo-gradient to the
+        member.
+
+        For the turns in `measured_again`, the caller recomputes the correction, so it need not track changes of the
+        global model. If the script turns out to have rolled the weights back, its last steps contribute no
+        pseudo-gradient.
+        """
         member = self.member
         correction = self.correction
         with record_function("p2pcodistill.pseudo_gradient"):
@@ -258,9 +266,11 @@ class Coordinator:
         rolled_back: Sequence[str],
         is_last: bool,
     ) -> SyncInstructions:
-        """After `collect`: which fragments the ranks update or sync now, and whether training pauses.
-        A site that is held is corrected once it goes on, except in the turns that are `due`. The script has `rolled_back`
-        these tensors, and makes no further step if this one `is_last`."""
+        """After `collect`: decide which fragments the ranks update or sync now, and whether training pauses.
+
+        A paused site only applies its correction when it resumes, except in the turns that are `due`. `rolled_back` names
+        the tensors that the script has reset to earlier values. With `is_last`, the script makes no further step.
+        """
         member = self.member
         correction = self.correction
         resets_optimizer = self._recover()
@@ -341,7 +351,7 @@ class Coordinator:
         return orders
 
     def _may_send(self, saved: UnpublishedUpdate) -> bool:
-        """Whether it has enough updates, and leaves enough for the last contribution."""
+        """Whether `saved` has enough updates to be sent, and enough steps remain for the last contribution."""
         least, own = self._context.config.min_interval_steps, self.member.own.metadata
         num_left = own.num_steps - own.step - saved.interval.num_steps
         return saved.interval.num_steps >= least and not (
@@ -349,12 +359,13 @@ class Coordinator:
         )
 
     def fill_weights(self) -> None:
-        """Fill the correction with the weights by which the orders `replaces` the model's."""
+        """Fill the correction with the weights that overwrite the model's when `SyncInstructions.replaces` is set."""
         restored_N, self._restored_N = self._restored_N, None
         self.correction.fill_base(plus_N=restored_N)
 
     def _interval_steps(self) -> int:
-        """An outer optimizer's rate suits the file's interval, and its shares go by the tokens in one."""
+        """The number of steps between exchanges. With an outer optimizer, `min_exchanges` does not shorten it: the outer
+        learning rate suits the configured interval, and the aggregation weights depend on the tokens in one interval."""
         member = self.member
         config = self._context.config
         min_exchanges = 0 if member.config.has_outer_optimizer else config.min_exchanges
@@ -363,7 +374,7 @@ class Coordinator:
         )
 
     def warn_of_unequal_steps(self) -> None:
-        """If the members' metadata show them."""
+        """Warn if the members' metadata show a problem with their numbers of steps."""
         member = self.member
         warning = unplanned_warning(member.vetting.metadata_of)
         if not (warning or self._context.config.min_exchanges or member.config.has_outer_optimizer):
@@ -372,23 +383,28 @@ class Coordinator:
             self._context.warn(warning, topic="unequal steps")
 
     def warn_of_refusals(self) -> None:
-        """At a stop, after which no `GlobalModelFinished` names them."""
+        """Warn of refused contributions. This is for a stop, after which no `GlobalModelFinished` event lists them."""
         refused = self.member.vetting.refused
         for why in dict.fromkeys(refused.values()):
             names = names_in_words(sorted(name for name in refused if refused[name] == why))
             self._context.warn(f"this site has refused the contribution of {names}: {why}", topic=why)
 
     def _recover(self) -> bool:
-        """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""
+        """Let the member train on after it has dropped a diverged interval. Returns whether the ranks have to reset their
+        optimizers."""
         if not self.member.has_diverged:
             return False
         self.member.fire(MemberTrigger.OPTIMIZERS_RESET)
         return True
 
     def _omits_shift(self) -> bool:
-        """The correction for label shift keeps a site from teaching the head its own class frequencies, but it also hides
-        from the loss the classes that the site lacks. After a head that fits all members' rows, most errors are between
-        those classes and the site's own. While all members train along, their plain gradients add up to the pooled one."""
+        """Whether the loss omits the correction for label shift.
+
+        That correction keeps a site from teaching the head its own class frequencies, but it also hides from the loss the
+        classes that the site lacks. If the head was first fitted to all members' examples, most remaining errors are
+        between those classes and the site's own. And as long as all members are training, their uncorrected gradients add
+        up to the gradient of the pooled data.
+        """
         member = self.member
         fits_all = self.head_members >= {member.roster.site, *member.roster.others}
         return (
@@ -398,16 +414,17 @@ class Coordinator:
         )
 
     def _holds_back(self, turn: int, interval: IntervalStats) -> bool:
-        """Whether the correction of a `turn` waits: for late frames, for which its own pseudo-gradient stands in, or, if
-        nothing but early frames have come, for the site's own exchange."""
+        """Whether to postpone the correction of `turn`. While other members' contributions are late, the site keeps its
+        own full pseudo-gradient in their place. If only early contributions have arrived, they wait for the site's own
+        exchange."""
         if turn in self._standing_in:
             return bool(self.pace.late(turn))
         has_updates = interval.num_steps > 0 or self.member.owners.num_turns > 1
         return has_updates and turn not in self.member.news
 
     def pool_buffers(self) -> None:
-        """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
-        DistributedDataParallel passes its buffers on to the other ranks."""
+        """If the model normalises its inputs by statistics of its data, as that of the task `table` does, give it the
+        pooled statistics of all members. DistributedDataParallel broadcasts these buffers to the other ranks."""
         if isinstance(module := self._context.teachers.student.module, PoolsBuffers):
             weights = self.member.known.weights
             for warning in module.pool_buffers(
@@ -416,8 +433,9 @@ class Coordinator:
                 self._context.warn(warning)
 
     def _teachers(self) -> dict[str, float]:
-        """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
-        of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
+        """The members that are absent or far ahead, from which the site distils, each with its normalised aggregation
+        weight. The weight of one that has left early is scaled by the fraction of its training that it has done, because
+        a model that has hardly begun to learn would hold the others back."""
         if not (self.member.config.distils and self.has_batches) or self._context.gate.outputs.kind == "none":
             return {}
         metadata_of = self.member.others

@@ -1,5 +1,5 @@
 """The logic that dense and sparse outer steps share: the site's aggregation weight and outer learning rate, and the
-metadata and importance that it publishes afterwards."""
+metadata and importance that it publishes afterwards. A weight's *importance* is the root of its mean squared gradient."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IMPORTANCE_INTERVALS = 3
 
 
 def has_fixed_rate(metadata: ContributionMetadata) -> bool:
-    """Whether a contribution has begun before 0.5.0. Its run keeps the default outer rate of that time."""
+    """Whether this contribution was begun by a release before 0.5.0. Its run keeps that release's default outer rate."""
     return metadata.num_exchanges > 0 and not metadata.history.scales_rate
 
 
@@ -80,7 +80,8 @@ class Stepper:
         return counted["0"] / total, total**2 / sum(size**2 for size in counted.values())
 
     def _branched(self, metadata: ContributionMetadata, name: str) -> ContributionMetadata:
-        """`metadata` with the `Branch` of this launch, whose first step has this `name`."""
+        """`metadata` with a `Branch` that records where this launch began. `name` identifies the launch's first outer
+        step."""
         self._has_branched = True
         branches = (*metadata.history.branches, Branch(name, metadata.num_exchanges))[-MAX_BRANCHES:]
         return metadata.with_history(line=metadata.history.line or name, branches=branches)
@@ -96,8 +97,8 @@ class Stepper:
         return self._config.tells_importance and (is_due or is_incomplete)
 
     def _with_importance(self, own: Contribution, exponents_N: Tensor, turns: frozenset[int]) -> Contribution:
-        """`own` with these `root_exponents`, if they are an importance. Some turns may have none, such as the matrices
-        under Muon."""
+        """`own` with the importance that `exponents_N` encodes (see `root_exponents`), unless that is not finite, or is
+        zero for the whole model. Some turns may have no importance, such as the matrices under Muon."""
         owners = self._owners
         highest = max(owners.each(highest_exponent, owners, exponents_N, turns))
         if highest == math.inf or (not highest and turns == owners.all_turns):

@@ -9,9 +9,12 @@ An outer step begins in `Syncer.exchange`, and passes through one flat vector on
 
 `sync` then subtracts this *excess* from the weights, which keep the local updates made meanwhile.
 
-A *turn*, or sync slot, is a group of fragments that are synced together; a small model has one. Of a vector whose name
-ends in `_N`, each rank holds the fragments that it owns. With `owners.each` and `owners.make`, rank 0 runs a function at
-all owning ranks.
+A large model is split into *fragments*, each owned by one rank. A *turn*, or sync slot, is a group of fragments that are
+synced together; a small model has one turn. The suffix `_N` marks a flat vector, of which each rank holds only its own
+fragments. With `owners.each` and `owners.make`, rank 0 runs a function at all owning ranks.
+
+The *member* is rank 0's `LocalMember`, the site's state in the global model. A site is *held* while its training is
+paused.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ class Syncer:
         self._correction_N, self._background, self.coordinator = correction_N, background, coordinator
 
     def note_update(self, num_tokens: int) -> None:
-        """The weights have had an update on so many tokens."""
+        """Count one optimizer update, on `num_tokens` tokens."""
         self._replica.saving.advance()
         self._replica.constants.after_update(functools.partial(self._replica.weights.read, None))
         if self.coordinator is not None:
@@ -83,7 +86,8 @@ class Syncer:
 
     @property
     def _may_leave(self) -> frozenset[int]:
-        """The turns whose pseudo-gradient is a sum over enough batches, and leaves enough for the last one."""
+        """The turns that may be sent: they have at least `min_interval_steps` unsent steps. None may be sent if fewer
+        steps than that would remain for the last exchange."""
         least = self._replica.context.config.min_interval_steps
         if 0 < (self._num_left or 0) < least:
             return frozenset()
@@ -91,13 +95,13 @@ class Syncer:
         return turns.difference(self.orders.lack_updates)
 
     def _is_ready(self, due: frozenset[int]) -> bool:
-        """Whether the `due` turns can be exchanged now. Until then, the background has to go on listening: a site that is
-        held makes no updates. After the last step, `finish` contributes them."""
+        """Whether the `due` turns can be exchanged now. Until then, the background thread has to keep processing incoming
+        contributions, because a held site makes no updates. After the last step, `finish` contributes the turns instead."""
         return bool(due) and self._num_left != 0 and due <= self._may_leave
 
     def exchange_if_due(self, step: int) -> None:
-        """An exchange that finds the background busy is put off until that is free, but by no more than an interval. One
-        that comes too soon after the last is put off, too."""
+        """Start an exchange if one is due. It is postponed while the background thread is busy, but by no more than an
+        interval. It is also postponed if it comes too soon after the last one."""
         self._note_direction(step)
         context, ending = self._replica.context, self._turns_ending_at(step)
         if self._plan.num_steps and not self._plan.budget_tokens:
@@ -117,8 +121,8 @@ class Syncer:
                 self.sync()
 
     def keep_trained(self, *, is_last: bool, may_exchange: bool) -> None:
-        """At the end of a step. If it is the last one, and the host has no room for a copy of the weights, they are
-        contributed at once, provided that the site `may_exchange`."""
+        """At the end of a step: preserve the trained weights (see `TrainedWeights`). If it is the last step and the host
+        has no room for a copy, contribute them at once, provided that the site `may_exchange`."""
         replica = self._replica
         is_last |= self._num_left == 0 or bool(self._plan.budget_tokens and self.orders.progress >= 1)
         if is_last := is_last and self.has_begun and not self._stop_vote.is_carried:
@@ -136,7 +140,8 @@ class Syncer:
             self.sync(waits=True)
 
     def _turns_ending_at(self, step: int) -> frozenset[int]:
-        """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
+        """The turns that become due at `step`. They are spread evenly over an interval. If the run has a token budget,
+        the member decides instead."""
         if self._plan.budget_tokens or self._plan.first_step + step == self._plan.num_steps:
             return frozenset()
         num_turns = self._replica.owners.num_turns
@@ -146,7 +151,8 @@ class Syncer:
         )
 
     def _note_direction(self, step: int) -> None:
-        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
+        """On every rank: record the direction of the first updates, by which `mismatches` detects members that draw the
+        same batches. This happens once, and only in a run with a token budget or several turns."""
         is_due = (
             self._plan.budget_tokens and not self.orders.step and self._interval.num_steps == DIRECTION_STEPS
         )
@@ -164,10 +170,12 @@ class Syncer:
             coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
 
     def exchange_if_stopped(self) -> None:
-        """Once, so that a restart loses nothing. The request may also come while the site waits for others.
+        """After a request to stop, contribute once more, so that a restart loses nothing. The request may also come while
+        the site waits for others.
 
-        A loop that goes on no longer keeps pace with them, and its owner may have given it up. So its further updates stay
-        `unsynced`, and only count if a training checkpoint with them is resumed. So do updates that are too few to leave.
+        If the training loop continues after that, it no longer keeps pace with the other sites, and the user may have
+        abandoned it. So its further updates stay `unsynced`, and only count if a training checkpoint with them is
+        resumed. The same holds for updates that are too few to be sent.
         """
         if self._has_stopped or not self._stop_vote.is_carried:
             return
@@ -194,10 +202,11 @@ class Syncer:
         in_background: bool = False,
         is_alone: bool = False,
     ) -> None:
-        """Contribute what the fragments of these `turns` have learnt since their last time.
+        """Contribute the pseudo-gradient of these `turns`, which covers the updates since their last exchange.
 
-        Without `turns`, training ends, and all are contributed. If it `is_alone`, rank 0 does not count on the
-        other ranks to make this call, unless the model is sharded. It then sends its own weights to their owners.
+        Without `turns`, training is ending, and all turns are contributed. With `is_alone`, rank 0 does not rely on the
+        other ranks to make this call, unless the model is sharded. It scatters its own copy of the weights to the owning
+        ranks instead.
         """
         replica, coordinator = self._replica, self.coordinator
         deals = is_alone and replica.owners.is_spread and not replica.part.is_sharded
@@ -243,7 +252,8 @@ class Syncer:
     def _needs(
         self, interval: IntervalStats, turns: frozenset[int], *, is_collective: bool
     ) -> tuple[bool, frozenset[int]]:
-        """Once the member is free: whether it wants the importance, and which of these `turns` have an excess."""
+        """Wait for the background thread. Return whether the member wants to publish the weights' importance (their root
+        mean squared gradients), and which of these `turns` have an excess."""
         wants_importance, excess = False, list[int]()
         if (coordinator := self.coordinator) is not None:
             coordinator.collect()
@@ -266,7 +276,8 @@ class Syncer:
         return exponents_N
 
     def _read(self, turns: frozenset[int], *, deals: bool, minus: bool = False) -> dict[str, Tensor]:
-        """Copy the weights into the correction. Returns the model's buffers, unless it takes a difference."""
+        """Copy the weights into the correction, and return the model's buffers. With `minus`, take the difference between
+        the weights and the correction instead, and return no buffers."""
         weights, buffers = self._replica.weights, {}
         if deals:
             self._replica.owners.each(weights.wait)
@@ -355,7 +366,7 @@ class Syncer:
     def _decide(
         self, coordinator: Coordinator, *, waits: bool, is_last: bool
     ) -> tuple[SyncInstructions, Callable[[], None] | None]:
-        """The orders, and what the background is to do once they have been carried out."""
+        """Rank 0's instructions for all ranks, and the job to start in the background once they have been carried out."""
         before, member, observer = self.orders, coordinator.member, self._replica.observer
         if not (waits or self._stop_vote.is_carried) and coordinator.is_busy():
             assert self._background is not None
@@ -396,7 +407,8 @@ class Syncer:
         return orders, job if orders.is_busy else None
 
     def _tell_of_lost_local(self, step: int, checkpoint: CheckpointManifest | None) -> None:
-        """On rank 0, when training begins after `step` updates of the site, or from a `checkpoint` that holds some."""
+        """On rank 0: warn if the site's local weights, which the global model lacks, may begin untrained. That happens
+        when training begins after `step` earlier updates, or from a `checkpoint` that has members' contributions."""
         replica = self._replica
         is_late = step > 0 or (checkpoint is not None and bool(checkpoint.members))
         if is_late and replica.state.own is None and replica.part.local:
@@ -410,8 +422,8 @@ class Syncer:
                 )
 
     def _recover(self) -> None:
-        """On every rank, after a dropped interval: reset the optimizers, and restore the buffers of the last sound one.
-        Counters go on."""
+        """On every rank, after an interval's pseudo-gradient was dropped: reset the optimizers, and restore the
+        floating-point buffers of the last accepted interval. Integer buffers keep their values."""
         if self._plan.optimizers is not None:
             reset_moments(self._plan.optimizers)
         coordinator = self.coordinator
@@ -437,14 +449,15 @@ class Syncer:
         self._replica.weights.barrier()
 
     def hold(self) -> None:
-        """The weights are a training checkpoint's, so training waits until the global model has replaced them."""
+        """Pause training until the global model has replaced the weights, which come from a training checkpoint."""
         self.has_begun, self._num_left = False, None
         self._replica.trained.release()
         self._due = frozenset()
         self.orders.is_held = True
 
     def keeper(self, *, for_loss: bool = False) -> CheckpointWriter | None:
-        """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
+        """On rank 0: wait for the background thread, and return the checkpoint writer, if there is one. With `for_loss`,
+        return None unless it has time for a checkpoint with a validation loss."""
         if (
             self.coordinator is None
             or (keeper := self.coordinator.keeper) is None
@@ -455,7 +468,7 @@ class Syncer:
         return keeper
 
     def close(self) -> None:
-        """Let the background and the checkpoints end."""
+        """Wait for the background thread and the checkpoint writer, and close both."""
         if self._background is not None:
             try:
                 self._background.collect()

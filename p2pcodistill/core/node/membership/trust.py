@@ -1,8 +1,8 @@
 """Applies changes of the trusted members to a running node, when its configuration file is reloaded or a service supplies
 a new member list.
 
-Changes take effect at once where possible. For any other change the node is asked to stop, and its successor starts with
-`config`.
+Changes take effect at once where possible. For any other change the node is asked to stop, and a new node starts with the
+new configuration.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from p2pcodistill.errors import UserError
 class Trust[ConfigT: CoreConfig]:
     """Keeps the parts of one node in line with `config`, the configuration in force.
 
-    `reload` reads the site's file in `base_folder` again, whenever `reload_requested` is set. Setting `stop` makes the node
-    end in order.
+    `reload` reads the site's file in `base_folder` again, whenever `reload_requested` is set. Setting `stop` makes the
+    node shut down gracefully.
     """
 
     config: ConfigT
@@ -54,7 +54,7 @@ class Trust[ConfigT: CoreConfig]:
 
     @property
     def roster(self) -> Roster:
-        """The roster in force."""
+        """The list of members that is in force."""
         return self.config.roster
 
     async def begin(self) -> None:
@@ -93,7 +93,7 @@ class Trust[ConfigT: CoreConfig]:
             self.transport.deny(name)
 
     def restart_node(self) -> None:
-        """Make the node end in order, so that its successor can take over."""
+        """Shut the node down gracefully, so that a new one can take over."""
         self.has_stopped = True
         self.stop.set()
 
@@ -134,7 +134,7 @@ class Trust[ConfigT: CoreConfig]:
 async def declare_revoked[ConfigT: CoreConfig](
     site: SiteRuntime, config: ConfigT, plan: CorePlan[ConfigT]
 ) -> None:
-    """Have all members keep this site's frames from the students that its own file revokes."""
+    """Sign a statement that asks all members not to forward this site's frames to the peers that it has revoked."""
     names = set(config.roster.having(MemberStatus.REVOKED)).intersection(plan.revocable_students)
     body = withholding.encode_names(names)
     held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)

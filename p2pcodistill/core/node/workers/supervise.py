@@ -47,9 +47,9 @@ _OF_RANKS = re.compile(
 class StopSwitch:
     """Signals that stop the node: the first SIGINT, SIGTERM or SIGHUP sets `requested`, a second one `at_once`.
 
-    SIGHUP counts only if the terminal has gone, where it otherwise means something else. Within `ECHO_S`, only SIGINT
-    counts as a second one: a job script may forward what the batch system has sent to all processes, and both the shell
-    and the system send SIGHUP when a node's terminal has gone.
+    At a node that reloads its configuration on SIGHUP, that signal only counts if the terminal has gone. Within `ECHO_S`
+    of the first signal, only SIGINT counts as a second one: a job script may forward what the batch system has sent to
+    all processes, and both the shell and the system send SIGHUP when a node's terminal has gone.
     """
 
     def __init__(self, events: EventLog | None = None) -> None:
@@ -77,7 +77,8 @@ class StopSwitch:
         return self.is_pressed or self.failure is not None
 
     def serve(self, events: EventLog) -> None:
-        """Begin with a node that has these `events`. Of a former node's stops, only one by a signal still holds."""
+        """Attach the switch to a new node, which logs to `events`. An earlier request to stop is cleared, unless a signal
+        made it."""
         self._events, self.has_successor = events, False
         if not self.is_pressed:
             self.requested.clear()
@@ -215,7 +216,7 @@ class Supervisor:
         self._has_joined = True
 
     def note_step(self, is_training: bool = True) -> None:
-        """Note a sign of life from the workers. While they train, each has to follow the last within the configured time."""
+        """Note a sign of life from the workers. While they train, the next sign has to follow within the configured time."""
         self._silent_s = 0.0 if is_training else None
         self._has_trained |= is_training
 
@@ -243,7 +244,8 @@ class Supervisor:
         )
 
     def _launch_advice(self, end: GroupEnd) -> str:
-        """For a script that has failed at its start, with last words about several ranks."""
+        """Advice for a script that has failed at its start with an error about distributed training, or else an empty
+        string."""
         config = self._config
         looks_distributed = config.program and config.num_ranks == 1 and config.launch != "plain"
         if not looks_distributed or self._has_trained or end.signal or not _OF_RANKS.search(end.last_words):
@@ -258,9 +260,10 @@ class Supervisor:
     ) -> bool:
         """Run the workers. Returns True if they finished, and False if they were stopped.
 
-        `prepare` returns the specification of each launch. `ask_to_stop` asks the ranks to stop, and returns whether there
-        is anyone to wait for. Workers that have run for long (STEADY_S) start counting their restarts again from zero.
-        Workers that have to `begin_again` are launched anew after that call, unless they gave the same reason the last time.
+        `prepare` returns the specification of each launch. `ask_to_stop` asks the ranks to stop, and returns whether
+        there is anyone to wait for. Workers that have run for long (STEADY_S) start counting their restarts again from
+        zero. If the workers ask to start over, this calls `begin_again` and launches them anew, unless they gave the same
+        reason the last time.
 
         Raises GroupError if a rank met a problem that only the user can fix or the script has left its training
         unfinished, and MachineError if workers cannot be killed.

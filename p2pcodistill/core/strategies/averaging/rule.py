@@ -5,13 +5,14 @@
 
 Validation is short-sighted: an averaging step first raises the loss, and most of all with the neighbour from which there
 is most to learn. So validation only decides once too little of the run is left to recover. That last part fits the model
-to the site's own data. Validation also decides on the last weights of a neighbour that has restored an earlier epoch.
+to the site's own data. Validation also decides on the last weights of a neighbour that has rolled back to an earlier
+epoch, such as its best one.
 
-A neighbour whose initial weights are only similar to the site's may have started from the untrained base of the site's
-model, to which full averaging would pull it back. So such a neighbour is on *probation*, for its first checkpoints and
-until one averaging step with it has been accepted. These first steps have to lower the loss, so a newcomer accepts them
-and a trained site does not. But non-IID sites would often reject each other permanently. So the test is relaxed for a
-neighbour that has not come closer by itself, as a newcomer does.
+A neighbour whose initial weights are only similar to the site's may be a *newcomer*, which starts from the base model
+that this site has already trained further. Full averaging would pull the site back to that base. So such a neighbour is
+on *probation*, for its first checkpoints and until one averaging step with it has been accepted. These first steps have
+to lower the loss, so a newcomer accepts them and a trained site does not. But non-IID sites would often reject each other
+permanently. A newcomer would have moved towards the site by then, so the test is relaxed for a neighbour that has not.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ MIN_PROBATION = 3
 
 class Action(Enum):
     """What a site does with a neighbour's checkpoint. To *adopt* is to replace its own weights with the neighbour's. To
-    *probe* is to validate a short step towards them or, without a validation, to let the gate's margin decide on the
-    average."""
+    *probe* is to validate a short step towards them. A site without a validation lets the *gate* decide instead, which
+    rejects a neighbour whose loss exceeds the site's by more than a margin."""
 
     AVERAGE = auto()
     AVERAGE_IF_BETTER = auto()
@@ -51,11 +52,13 @@ def decide(
     probation: int | None = None,
     is_in_deadlock: bool = False,
 ) -> Action:
-    """What a site with this `progress` does. All other arguments describe the neighbour. If that is on `probation`, so
-    many of its checkpoints have come before, and it `is_in_deadlock` if neither site has taken a mean with the other.
+    """The action of a site that has completed the fraction `progress` of its run. All other arguments describe the
+    neighbour. `probation` counts its earlier checkpoints on probation, and is None if it is not on probation. It
+    `is_in_deadlock` if neither site seems to have averaged with the other.
 
-    A mean of networks with different initial weights is no model. So the start that comes first in a fixed order spreads
-    through the graph, and a latecomer takes the start of those that are ahead.
+    Averaging networks with different initial weights (*starts*) gives a useless model. So all starts have a fixed order,
+    and sites adopt the weights of a neighbour whose start comes first (`has_first_start`), which thus spreads through the
+    graph. A site that joins late adopts the weights of a neighbour that is far ahead.
     """
     if has_same_start:
         if progress >= FULL_MEANS_UNTIL or is_far_behind or may_have_diverged or is_rolled_back:
@@ -71,5 +74,5 @@ def decide(
 
 
 def probe_share(probation: int) -> float:
-    """The part of the usual share that the validation is asked about, after so many checkpoints on probation."""
+    """The fraction of the usual mixing coefficient that a probe validates, after `probation` checkpoints on probation."""
     return 0.5 ** min(probation, 4)

@@ -1,8 +1,8 @@
 """Preserves the weights after a member's last update, so that these are contributed to the global model even if the
 script replaces them before `finish`, as with a moving average or its best epoch.
 
-A small model is copied after every step. A larger one is copied to the host after the last of its declared steps, and before
-`load_state_dict` overwrites it.
+A small model is copied after every step. A larger one is copied to the host after the last step that the script has
+announced, and before `load_state_dict` overwrites it.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _HOST_SHARE = 0.25
 
 
 class TrainedWeights:
-    """This rank's weights and buffers of `part`, as one of `num_ranks`. Unless the rank `is_read` for an exchange, it keeps
-    nothing."""
+    """A copy of this rank's exchanged weights and buffers (`part`). The `num_ranks` ranks share the host's memory. A rank
+    only keeps a copy if exchanges read its weights (`is_read`)."""
 
     def __init__(self, part: ModelPart, num_ranks: int, *, is_read: bool) -> None:
         self._part, self._num_ranks, self._is_read = part, num_ranks, is_read
@@ -38,19 +38,19 @@ class TrainedWeights:
         """Whether there is a copy of the weights as the last `step` has left them."""
 
     def _find(self) -> None:
-        """A script may have replaced its tensors."""
+        """Look up the model's tensors again, because the script may have replaced them."""
         self._own = {name: each for name, each in self._part.tensors().items() if _is_plain(each)}
         self._is_small = sum(each.numel() * each.itemsize for each in self._own.values()) <= MAX_SMALL_BYTES
 
     def after_step(self, *, is_last: bool) -> None:
-        """On every rank: the weights are those of an update."""
+        """On every rank, after an update: copy the weights if the model is small, or if the step `is_last`."""
         if is_last or not self._is_trained:
             self._find()
         self._is_trained, self._is_last = True, is_last
         self.renew()
 
     def renew(self) -> None:
-        """The site has added the other members' work to them."""
+        """Refresh or discard the copy, because an update or an outer step has changed the weights."""
         self.is_kept = self._is_trained and self._is_small
         if not (self.is_kept and self._is_read):
             self._copies = {}
@@ -66,7 +66,8 @@ class TrainedWeights:
             self._copies = {name: each.clone() for name, each in own.items()}
 
     def keep(self) -> None:
-        """The script may be about to overwrite the trained weights. This needs no other rank, and waits for a GPU."""
+        """Copy the trained weights to the host if they fit, because the script may be about to overwrite them. This needs
+        no other rank, and waits for a GPU."""
         if self._is_trained and not self.is_kept:
             own = self._shards() if self._is_read else {}
             if self._num_ranks * sum(each.nbytes for each in own.values()) <= _HOST_SHARE * spare_bytes():
