@@ -1,6 +1,7 @@
 """Scripts in virtual time. The simulator runs in this process, and the tests of one script share a template."""
 
 import itertools
+import os
 import re
 import shutil
 import time
@@ -18,14 +19,17 @@ from p2pcodistill.core.group.link_messages import FrameOffered, LinksKnown, Vers
 from p2pcodistill.core.node.workers import group_process
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.telemetry.log import read_events
-from p2pcodistill.errors import GroupError, NeedsRealNodesError
+from p2pcodistill.errors import ConfigError, GroupError, NeedsRealNodesError
 from p2pcodistill.simulation.files import write_scenario
 from p2pcodistill.simulation.forking.template import CAN_FORK
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.job import originals_of
-from p2pcodistill.simulation.virtual.forked import cores, run_ahead
+from p2pcodistill.simulation.scripts.memory import Footprint
+from p2pcodistill.simulation.virtual.forked import cores, probe, run_ahead
+from p2pcodistill.simulation.virtual.forked.launches import Launches
+from p2pcodistill.simulation.virtual.forked.meeting import Turn
 from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
 from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptTemplate
 from p2pcodistill.simulation.virtual.job import run_job
@@ -305,6 +309,32 @@ def test_a_stopped_job_leaves_no_link_out_of_its_folder(project: Project) -> Non
     assert not links_out() and not [*folder.glob("*/.frames*")]
     while psutil.Process(project.template.pid).children():  # a fork that was just being started
         time.sleep(0.05)
+
+
+def test_memory_is_measured_in_the_job_itself_before_a_second_site_starts(
+    project: Project, alone: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launches: list[None] = []
+    fork = Launches.fork
+    monkeypatch.setattr(Launches, "fork", lambda *given: launches.append(None) or fork(*given))
+    with monkeypatch.context() as patch, pytest.raises(ConfigError, match="GB of host memory"):
+        patch.setattr(probe, "spare_bytes", lambda: 10**6)
+        project.run(AVERAGED, [()] * 3, virtual={"probes_memory": True})
+    assert len(launches) == 1
+    run = project.run(ALONE, virtual={"probes_memory": True})
+    assert len(launches) == 3 and run.models() == alone.models()[:2]
+    footprint = probe.read_footprint(project.template.folder)
+    assert footprint is not None and footprint.num_trained == 292 and footprint.host_bytes > 10**6
+
+
+def test_only_the_sites_own_gpus_and_tensors_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = 'test "$0" = --id=2,3 && printf "9000\\n4000\\n"'
+    monkeypatch.setattr(probe, "_QUERY_GPUS", ("sh", "-c", answer))
+    seen: list[Footprint] = []
+    measure = probe.Probe(str(tmp_path), ["2", "3", "5"], 2, seen.append)
+    for step, gpu_bytes in enumerate((0, 750 << 20)):
+        measure.note_turn(os.getpid(), Turn([], 0.0, None, step, gpu_bytes))
+    assert [(each.gpu_bytes >> 20, each.free_gpu_bytes >> 20) for each in seen] == [(0, 4000), (1000, 4000)]
 
 
 def test_much_output_is_cut(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:

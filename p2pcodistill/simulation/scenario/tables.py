@@ -77,7 +77,7 @@ class VirtualConfig(StrictModel):
     """Time that each teacher's forward pass adds to a step, as a fraction of its duration; 0: none, as on a GPU with spare
     capacity."""
     probes_memory: bool = Field(default=True, exclude_if=bool)
-    """Run a script for two steps beforehand, and refuse more sites than fit into memory."""
+    """Measure a script's first site as it starts, and refuse more sites than fit into memory."""
 
     def step_time_s_of(self, site: str) -> float:
         """The duration of a step at `site`, without the tail."""

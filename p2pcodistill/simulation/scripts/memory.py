@@ -17,14 +17,14 @@ _TEACHER_MODEL_BYTES = 2
 
 
 class Footprint(StrictModel):
-    """What one site takes when it trains alone, and what is free for all sites. The GPU's numbers are 0 without one."""
+    """What one site takes in its first steps, and what is free for all sites. The GPU's numbers are 0 without one."""
 
     num_trained: int
     host_bytes: int
     free_host_bytes: int
     gpu_bytes: int = 0
     free_gpu_bytes: int = 0
-    """On each GPU."""
+    """On the fullest GPU."""
     num_gpus: int = 0
 
 

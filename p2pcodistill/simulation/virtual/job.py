@@ -15,7 +15,6 @@ import os
 import select
 import signal
 import sys
-import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -28,14 +27,13 @@ from p2pcodistill.simulation.files import NodeFiles, write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.processes.machines import add_impostor
-from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus, visible_gpus
 from p2pcodistill.simulation.scripts.memory import Footprint, require_room
 from p2pcodistill.simulation.synthetic.job import SyntheticJob
 from p2pcodistill.simulation.virtual.forked.failures import note_failure
-from p2pcodistill.simulation.virtual.forked.probe import Probe, ProbeOver, read_footprint, write_footprint
+from p2pcodistill.simulation.virtual.forked.probe import Probe, read_footprint
 from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptSetup
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.training.config.common_keys import pretrained_of
@@ -165,30 +163,20 @@ def _run_scripts(job: Job, scenario: ScenarioConfig, folder: Path, logs: Virtual
     from p2pcodistill.simulation.virtual.forked.job import ForkedJob  # late: no other job needs it
 
     setup = ScriptSetup.model_validate_json(os.environ.pop(SCRIPTS_VARIABLE))
-    if scenario.virtual.probes_memory:
-        footprint = read_footprint(setup.template) or _probe(job, scenario, folder / job.run, setup)
+
+    def check(footprint: Footprint) -> None:
         for arm in scenario.arms:  # all that have to run, so that none is refused hours later
             if arm.name == job.arm.name or arm.name not in scenario.report.extra_arms:
                 require_room(footprint, scenario, arm)
-    ForkedJob(job, scenario, folder, _lay_out(job, scenario, folder), logs, setup=setup, seat=seat).run()
 
-
-def _probe(job: Job, scenario: ScenarioConfig, folder: Path, setup: ScriptSetup) -> Footprint:
-    """Measure the job's first site while it trains alone, in a folder that is then removed."""
-    from p2pcodistill.simulation.virtual.forked.job import ForkedJob
-
-    arm = ArmConfig(name="probe", kind="alone", script_arguments=job.arm.script_arguments)
-    job = replace(job, arm=arm, sites=job.sites[:1], is_pair=False)
-    scenario = scenario.model_copy(update={"topology": "full"})  # graph files are not in that folder
-    probe, logs = Probe(len(setup.gpus)), VirtualLogs()
-    with tempfile.TemporaryDirectory(prefix=".probe-", dir=folder) as name:
-        places = _lay_out(job, scenario, Path(name))
-        with contextlib.suppress(ProbeOver, UserError):  # the job itself reports a script that fails
-            ForkedJob(job, scenario, Path(name), places, logs, setup=setup, seat=0, probe=probe).run()
-        logs.flush()
-        footprint = probe.footprint(places[job.sites[0].name].events)
-    write_footprint(footprint, setup.template)
-    return footprint
+    probe = None
+    if scenario.virtual.probes_memory:
+        if (footprint := read_footprint(setup.template)) is None:
+            probe = Probe(setup.template, setup.gpus, len(scenario.sites), check)
+        else:
+            check(footprint)
+    places = _lay_out(job, scenario, folder)
+    ForkedJob(job, scenario, folder, places, logs, setup=setup, seat=seat, probe=probe).run()
 
 
 def _train(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:

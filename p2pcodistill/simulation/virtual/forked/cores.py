@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 
 from p2pcodistill.simulation.forking.fork import Fork
 from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive_turn, send
+from p2pcodistill.simulation.virtual.forked.probe import Probe
 
 LOOK_INTERVAL_S = 1.0
 
@@ -58,10 +59,14 @@ class ScriptLaunch:
 
 
 class Cores:
-    """Runs `num_at_once` turns at a time, in the order in which they are needed. `meanwhile` is called now and then."""
+    """Runs `num_at_once` turns at a time, in the order in which they are needed. `meanwhile` is called now and then.
 
-    def __init__(self, num_at_once: int, meanwhile: Callable[[], None]) -> None:
-        self._num_at_once, self._meanwhile = num_at_once, meanwhile
+    With a `probe`, the first turn runs alone, so that no other site loads its model before that one has been measured.
+    """
+
+    def __init__(self, num_at_once: int, meanwhile: Callable[[], None], probe: Probe | None = None) -> None:
+        self._num_at_once, self._meanwhile, self._probe = num_at_once, meanwhile, probe
+        self._is_first_alone = probe is not None
         self._queue: list[tuple[float, int, ScriptLaunch, Resumption]] = []
         self._numbers = itertools.count()
         self._running: dict[ScriptLaunch, list[int]] = {}
@@ -89,7 +94,7 @@ class Cores:
             for descriptor, _ in self._poller.poll(1000 * timeout_s):
                 if descriptor in self._by_descriptor:
                     self._read(self._by_descriptor[descriptor], descriptor)
-        while self._queue and len(self._running) < self._num_at_once:
+        while self._queue and len(self._running) < (1 if self._is_first_alone else self._num_at_once):
             _, _, script, resumption = heapq.heappop(self._queue)
             self._running[script] = [each.fileno() for each in script.begin_turn(resumption)]
             for descriptor in self._running[script]:
@@ -118,9 +123,11 @@ class Cores:
             if script.turn is None:
                 script.busy_s = 0.0
                 return
+            if self._probe is not None and script.fork is not None:
+                self._probe.note_turn(script.fork.pid, script.turn)
         else:
             self._ended.append(script)
-        script.is_busy = False
+        script.is_busy = self._is_first_alone = False
         for each in self._running.pop(script):
             self._forget(each)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import TrainingStarted
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.errors import GroupError
@@ -53,7 +54,7 @@ class ForkedJob:
         seat: int,
         probe: Probe | None = None,
     ) -> None:
-        """Jobs that run side by side have different seats, which decide on their GPUs. A `probe` ends the job early."""
+        """Jobs that run side by side have different seats, which decide on their GPUs. A `probe` measures the first site."""
         self._probe = probe
         self._job, self._places, self._logs, self._setup = job, places, logs, setup
         self._scenario = of_arm = scenario.of_arm(job.arm)
@@ -97,7 +98,7 @@ class ForkedJob:
             cleanup.callback(signal.signal, signal.SIGTERM, signal.SIG_IGN)  # while the others run
             self._scripts.start()
             self._run.clock.call_later(STUCK_S, self._require_progress)
-            self._run.run(math.inf, is_over=self._is_over)
+            self._run.run(math.inf, is_over=lambda: not self._unfinished)
         self._network.note_links(self._run)
         self._logs.flush()
         for name in self._expected:
@@ -107,10 +108,10 @@ class ForkedJob:
     def _seat_scripts(self, ports: Ports) -> None:
         job, scenario, run = self._job, self._scenario, self._run
         num_at_once = max(2, self._setup.num_cores // job.num_threads)  # a script may wait for its disk
-        is_steady = scenario.virtual.step_time_tail == "none" and self._probe is None  # which counts steps
+        is_steady = scenario.virtual.step_time_tail == "none"
         shared = JobResources(
             run.clock,
-            Cores(num_at_once, meanwhile=self._meanwhile),
+            Cores(num_at_once, self._logs.flush, self._probe),
             JobFrameFiles(self._frames_folder),
             StepTimes(scenario.virtual, seed=job.seed),
             lambda: is_steady and not run.has_pending_faults,
@@ -129,25 +130,13 @@ class ForkedJob:
             node.logged_at_start = launches.logged_at_start
             node.sum_rules, node.global_model = lambda: rules, lambda: table
 
-    def _is_over(self) -> bool:
-        self._show_probe()
-        return not self._unfinished
-
-    def _meanwhile(self) -> None:
-        self._logs.flush()
-        self._show_probe()
-
-    def _show_probe(self) -> None:
-        if self._probe is not None:
-            (ranks,) = self._ranks.values()
-            if ranks.pid is not None:
-                self._probe.look(ranks.pid, ranks.num_steps)
-
     def _note_event(self, time_s: float, site: str, event: Event) -> None:
         self._network.note_event(time_s, site, event)
         if isinstance(event, StartFingerprinted):
             self._scripts.note(site, to_record(event))
             self._scripts.check()
+        elif isinstance(event, TrainingStarted) and self._probe is not None:
+            self._probe.num_trained = event.num_parameters - event.num_frozen
 
     def _note_finish(self, name: str) -> None:
         ranks = self._ranks[name]

@@ -44,6 +44,8 @@ class Turn(NamedTuple):
     pause_s: float | None
     """How long it will be busy then; None: for an update; 0: it only waits for the node to take a frame."""
     num_steps: int
+    gpu_bytes: int
+    """What PyTorch has reserved on the fork's GPU."""
 
 
 def send(connection: Connection, message: Resumption | Turn) -> None:

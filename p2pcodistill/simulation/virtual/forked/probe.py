@@ -1,96 +1,91 @@
-"""Measures the memory of one site before a simulation starts all of them: the script runs alone for its first steps."""
+"""Measures the memory of the first site of a job, each time before the other sites take as much."""
 
 from __future__ import annotations
 
 import contextlib
 import re
 import subprocess
-import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import psutil
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.host_memory import spare_bytes
-from p2pcodistill.core.telemetry.log import read_events
-from p2pcodistill.core.telemetry.training_events import TrainingStarted
 from p2pcodistill.simulation.scripts.memory import Footprint
+from p2pcodistill.simulation.virtual.forked.meeting import Turn
 
 NUM_STEPS = 2
 """By then, the gradients and the optimizer's state exist, and a step has run beside them."""
-MAX_DURATION_S = 120.0
-"""A script that starts more slowly is measured as far as it has come."""
+_CONTEXT_BYTES = 250 << 20
+"""A low estimate of a CUDA context, which PyTorch does not count."""
 _FOOTPRINT_FILE = "footprint.json"
 _PRIVATE_LINE = re.compile(r"^Private_Dirty:\s+(\d+) kB$", re.MULTILINE)
 _QUERY_GPUS = ("nvidia-smi", "--query-gpu=memory.free", "--format=csv,noheader,nounits")
 
 
-class ProbeOver(Exception):
-    """Ends the run of the script."""
-
-
 class Probe:
-    """Samples a script that runs on the host and on one of `num_gpus`."""
+    """Follows the first script that ends a turn, from its `join` to its first steps. Create it before any script starts.
 
-    def __init__(self, num_gpus: int) -> None:
-        self._num_gpus = num_gpus
-        self._free_gpu_bytes = _free_gpu_bytes() if num_gpus else []
-        self._deadline_s = time.monotonic() + MAX_DURATION_S
-        self._host_bytes = 0
-        self._on_gpu = 0, 0
+    `check` gets each measurement. The last is left in the folder of the `template`, for all jobs of the simulation.
+    """
 
-    def look(self, pid: int, num_steps: int) -> None:
-        """The script, in the process `pid`, has made so many steps. Raises ProbeOver once it has been measured."""
-        if num_steps < NUM_STEPS and time.monotonic() < self._deadline_s:
+    def __init__(
+        self, template: str, gpus: Sequence[str], num_sites: int, check: Callable[[Footprint], None]
+    ) -> None:
+        self._file, self._check, self._num_gpus = Path(template, _FOOTPRINT_FILE), check, len(gpus)
+        self._free_host_bytes = spare_bytes()
+        self._free_gpu_bytes = _least_free_bytes(gpus[:num_sites]) if gpus else None
+        self._pid: int | None = None
+        self._num_steps = -1
+        self._is_over = False
+        self.num_trained = 0
+        """The script's trained parameters, once they are known."""
+
+    def note_turn(self, pid: int, turn: Turn) -> None:
+        """The script in the process `pid` has ended this `turn`, and stands still."""
+        self._pid = self._pid or pid
+        if self._is_over or pid != self._pid or turn.num_steps == self._num_steps:
             return
-        with contextlib.suppress(psutil.Error):  # it has just ended
-            script = psutil.Process(pid)
-            self._host_bytes = sum(
-                _private_bytes(each.pid) for each in (script, *script.children(recursive=True))
-            )
-        if self._free_gpu_bytes:
-            pairs = zip(self._free_gpu_bytes, _free_gpu_bytes(), strict=False)
-            self._on_gpu = max([self._on_gpu, *((before - now, before) for before, now in pairs)])
-        raise ProbeOver
-
-    def footprint(self, events: Path) -> Footprint:
-        """The result, after the script has ended. `events` is its log."""
-        starts = [each for each in read_events(events) if each["event"] == TrainingStarted.name]
-        return Footprint(
-            num_trained=starts[0]["num_parameters"] - starts[0]["num_frozen"] if starts else 0,
-            host_bytes=self._host_bytes,
-            free_host_bytes=spare_bytes(),
-            gpu_bytes=self._on_gpu[0],
-            free_gpu_bytes=self._on_gpu[1],
+        self._num_steps = turn.num_steps
+        on_gpu = turn.gpu_bytes and self._free_gpu_bytes is not None
+        footprint = Footprint(
+            num_trained=self.num_trained,
+            host_bytes=_private_bytes(pid),
+            free_host_bytes=self._free_host_bytes,
+            gpu_bytes=turn.gpu_bytes + _CONTEXT_BYTES if on_gpu else 0,
+            free_gpu_bytes=self._free_gpu_bytes or 0,
             num_gpus=self._num_gpus,
         )
-
-
-def write_footprint(footprint: Footprint, template: str) -> None:
-    """Leave it in the folder of the `template`, for all jobs of the simulation."""
-    write_durably(Path(template, _FOOTPRINT_FILE), footprint.model_dump_json().encode())
+        self._check(footprint)
+        if turn.num_steps >= NUM_STEPS and self.num_trained:
+            write_durably(self._file, footprint.model_dump_json().encode())
+            self._is_over = True
 
 
 def read_footprint(template: str) -> Footprint | None:
-    """What `write_footprint` has left, if anything."""
+    """What a `Probe` has left, if anything."""
     file = Path(template, _FOOTPRINT_FILE)
     return Footprint.model_validate_json(file.read_bytes()) if file.exists() else None
 
 
 def _private_bytes(pid: int) -> int:
-    """What the process has written to, which it shares with no other fork. Pages that it has only read are shared."""
-    try:
-        return sum(
-            1024 * int(kb) for kb in _PRIVATE_LINE.findall(Path(f"/proc/{pid}/smaps_rollup").read_text())
-        )
-    except OSError:  # it has just ended
-        return 0
+    """What the process and its children have written to, which they share with no other fork. Pages that they have only read
+    are shared."""
+    num_bytes = 0
+    with contextlib.suppress(psutil.Error):  # it has just ended
+        for each in (script := psutil.Process(pid), *script.children(recursive=True)):
+            with contextlib.suppress(OSError):
+                lines = Path(f"/proc/{each.pid}/smaps_rollup").read_text()
+                num_bytes += sum(1024 * int(kb) for kb in _PRIVATE_LINE.findall(lines))
+    return num_bytes
 
 
-def _free_gpu_bytes() -> list[int]:
-    """For each of NVIDIA's GPUs; empty without their tool. PyTorch would need a CUDA context of its own to ask."""
+def _least_free_bytes(gpus: Sequence[str]) -> int | None:
+    """On any of these GPUs; None without NVIDIA's tool. PyTorch would need a CUDA context of its own to ask."""
+    command = [*_QUERY_GPUS, f"--id={','.join(gpus)}"]
     try:
-        listed = subprocess.run(_QUERY_GPUS, capture_output=True, text=True, timeout=30, check=True).stdout
-        return [int(mebibytes) << 20 for mebibytes in listed.split()]
+        listed = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
+        return min(int(mebibytes) << 20 for mebibytes in listed.split())
     except OSError, subprocess.SubprocessError, ValueError:
-        return []
+        return None

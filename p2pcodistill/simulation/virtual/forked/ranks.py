@@ -94,12 +94,6 @@ class ScriptRanks:
         self.has_finished = False
         node.is_heard = False
 
-    @property
-    def pid(self) -> int | None:
-        """The script's process, while there is one."""
-        fork = self._launch and self._launch.script.fork
-        return fork.pid if fork else None
-
     # --- for the node --------------------------------------------------------------------------------------------------
 
     def launch(self, offers: Sequence[CheckpointOffer]) -> None:
