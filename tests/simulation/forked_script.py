@@ -39,6 +39,10 @@ def misbehave(step: int) -> None:
         child.wait()
     if "dawdles" in does:
         time.sleep(0.01 * (os.urandom(1)[0] < 50))
+    if "waits for files" in does and step == 0:  # of all sites, in the folder that holds theirs
+        (site.folder / "here").touch()
+        while len([*site.folder.parent.glob("*/here")]) < site.num_sites:
+            time.sleep(0.01)
     if "prints" in does:
         print("x" * 100_000)
 

@@ -7,7 +7,9 @@ import shutil
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from multiprocessing import Pipe
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
@@ -29,7 +31,8 @@ from p2pcodistill.simulation.scripts.job import originals_of
 from p2pcodistill.simulation.scripts.memory import Footprint
 from p2pcodistill.simulation.virtual.forked import cores, probe, run_ahead
 from p2pcodistill.simulation.virtual.forked.launches import Launches
-from p2pcodistill.simulation.virtual.forked.meeting import Turn
+from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Sign, Turn, receive_turn, send
+from p2pcodistill.simulation.virtual.forked.rank import ForkTime
 from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
 from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptTemplate
 from p2pcodistill.simulation.virtual.job import run_job
@@ -335,6 +338,28 @@ def test_only_the_sites_own_gpus_and_tensors_count(tmp_path: Path, monkeypatch: 
     for step, gpu_bytes in enumerate((0, 750 << 20)):
         measure.note_turn(os.getpid(), Turn([], 0.0, None, step, gpu_bytes))
     assert [(each.gpu_bytes >> 20, each.free_gpu_bytes >> 20) for each in seen] == [(0, 4000), (1000, 4000)]
+
+
+def test_a_sleep_is_real_and_leaves_its_core_to_other_sites(project: Project) -> None:
+    plain, waiting = (
+        project.run(AVERAGED, [does] * 3, num_cores=1, group={"hang_timeout_s": 30})
+        for does in ((), ["waits for files"])
+    )
+    assert waiting.models() == plain.models() and waiting.duration_s("0") == plain.duration_s("0")
+
+
+def test_a_loop_that_polls_its_node_passes_the_time_of_its_sleeps() -> None:
+    ours, theirs = Pipe()
+    with ours, theirs:
+        for now_s in (1.0, 3.0):
+            send(ours, Resumption([], now_s, 0.0, 0.1, 0.0, None))
+        fork = ForkTime(theirs)
+        fork._codistiller = SimpleNamespace(num_steps=0)
+        for _ in range(4):
+            assert fork.clock() == 1.0
+            fork.note_real_sleep(2.0)
+            fork.note_look()
+        assert [receive_turn(ours), receive_turn(ours)] == [Sign.SLEEP, Turn([], 1.0, 2.0, 0, 0)]
 
 
 def test_much_output_is_cut(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:

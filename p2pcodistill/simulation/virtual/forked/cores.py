@@ -15,7 +15,7 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 
 from p2pcodistill.simulation.forking.fork import Fork
-from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive_turn, send
+from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Sign, Turn, receive_turn, send
 from p2pcodistill.simulation.virtual.forked.probe import Probe
 
 LOOK_INTERVAL_S = 1.0
@@ -70,6 +70,9 @@ class Cores:
         self._queue: list[tuple[float, int, ScriptLaunch, Resumption]] = []
         self._numbers = itertools.count()
         self._running: dict[ScriptLaunch, list[int]] = {}
+        self._sleepers: set[ScriptLaunch] = (
+            set()
+        )  # of the running ones; they do not count for the rest of their turn
         self._by_descriptor: dict[int, ScriptLaunch] = {}
         self._ended: list[ScriptLaunch] = []  # until the simulator asks for their turns
         self._poller = select.poll()
@@ -94,7 +97,8 @@ class Cores:
             for descriptor, _ in self._poller.poll(1000 * timeout_s):
                 if descriptor in self._by_descriptor:
                     self._read(self._by_descriptor[descriptor], descriptor)
-        while self._queue and len(self._running) < (1 if self._is_first_alone else self._num_at_once):
+        num_at_once = 1 if self._is_first_alone else self._num_at_once + len(self._sleepers)
+        while self._queue and len(self._running) < num_at_once:
             _, _, script, resumption = heapq.heappop(self._queue)
             self._running[script] = [each.fileno() for each in script.begin_turn(resumption)]
             for descriptor in self._running[script]:
@@ -115,19 +119,24 @@ class Cores:
         assert script.connection is not None, "it is running"
         if descriptor == script.connection.fileno():
             try:
-                script.turn = receive_turn(script.connection)
+                message = receive_turn(script.connection)
             except EOFError, OSError:  # its end will follow
                 self._running[script].remove(descriptor)
                 self._forget(descriptor)
                 return
-            if script.turn is None:
-                script.busy_s = 0.0
+            if isinstance(message, Sign):
+                if message is Sign.SLEEP:
+                    self._sleepers.add(script)
+                else:
+                    script.busy_s = 0.0
                 return
+            script.turn = message
             if self._probe is not None and script.fork is not None:
                 self._probe.note_turn(script.fork.pid, script.turn)
         else:
             self._ended.append(script)
         script.is_busy = self._is_first_alone = False
+        self._sleepers.discard(script)
         for each in self._running.pop(script):
             self._forget(each)
 

@@ -11,6 +11,7 @@ their node an update late, or a few while nothing travels, much as they do besid
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
@@ -48,14 +49,23 @@ class Turn(NamedTuple):
     """What PyTorch has reserved on the fork's GPU."""
 
 
+class Sign(Enum):
+    """fork -> simulator, within a turn. No result depends on it."""
+
+    UPDATE = "update"
+    """The fork has made one, so it does not hang."""
+    SLEEP = "sleep"
+    """It sleeps in real time, so another fork may have its core."""
+
+
 def send(connection: Connection, message: Resumption | Turn) -> None:
     """Raises OSError if the other side has gone."""
     connection.send_bytes(msgpack.packb(message))
 
 
-def send_heartbeat(connection: Connection) -> None:
-    """Within a long turn: the fork has made an update. Nothing but the watch for hangs depends on it."""
-    connection.send_bytes(b"")
+def send_sign(connection: Connection, sign: Sign) -> None:
+    """Raises OSError if the simulator has gone."""
+    connection.send_bytes(msgpack.packb(sign.value))
 
 
 def receive_resumption(connection: Connection) -> Resumption:
@@ -63,7 +73,7 @@ def receive_resumption(connection: Connection) -> Resumption:
     return Resumption(*msgpack.unpackb(connection.recv_bytes()))
 
 
-def receive_turn(connection: Connection) -> Turn | None:
-    """None for a heartbeat. Raises EOFError or OSError if the fork has gone."""
-    data = connection.recv_bytes()
-    return Turn(*msgpack.unpackb(data)) if data else None
+def receive_turn(connection: Connection) -> Turn | Sign:
+    """Raises EOFError or OSError if the fork has gone."""
+    message = msgpack.unpackb(connection.recv_bytes())
+    return Sign(message) if isinstance(message, str) else Turn(*message)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.connection import Connection
-from time import monotonic
 from typing import Any
 
 import torch
@@ -36,7 +37,7 @@ from p2pcodistill.core.models.stopwatch import Activity
 from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import StepMeasured, StepsCounted, TimeSpent, TrainingEnded
-from p2pcodistill.simulation.virtual.forked.meeting import Turn, receive_resumption, send, send_heartbeat
+from p2pcodistill.simulation.virtual.forked.meeting import Sign, Turn, receive_resumption, send, send_sign
 from p2pcodistill.simulation.virtual.forked.work import FORWARD_SHARE, ProcessorShares, WorkMeter
 from p2pcodistill.simulation.virtual.wiring import AtOnce, MemoryOutbox, ruined
 
@@ -47,12 +48,24 @@ _HEARTBEAT_INTERVAL_S = 0.5
 """In real time."""
 _MAX_LOOKS = 1000
 """A script that looks at its node so often, without a step or a wait of ours, waits in a loop of its own."""
+_MAX_SLEEPY_LOOKS = 4
+"""So does one that sleeps before this many of its looks."""
+_real_sleep = time.sleep
 
 
 def enter() -> None:
     """Put this process into the virtual time of the simulator that has asked for it."""
     connection = Connection(int(os.environ[VIRTUAL_TIME_VARIABLE]))
-    virtual_time.enter(ForkTime(connection))
+    virtual_time.enter(fork_time := ForkTime(connection))
+    rank = os.getpid(), threading.get_ident()
+
+    @functools.wraps(_real_sleep)
+    def sleep(duration_s: float, /) -> None:
+        if (os.getpid(), threading.get_ident()) == rank:
+            fork_time.note_real_sleep(duration_s)
+        _real_sleep(duration_s)
+
+    time.sleep = sleep  # type: ignore[assignment]
 
 
 class ForkTime:
@@ -65,6 +78,8 @@ class ForkTime:
         self._sent: list[tuple[float, bytes, bytes | None]] = []
         self._has_sent_frame = False
         self._num_looks, self._heartbeat_s = 0, 0.0
+        self._has_lent_core = False
+        self._slept_s, self._num_sleepy_looks = 0.0, 0
         self._outbox = MemoryOutbox()
         self._codistiller: CoreCodistiller | None = None
         self._work: WorkMeter | None = None
@@ -96,9 +111,10 @@ class ForkTime:
         else:
             self._spend(self._resumption.step_time_s)
             self._num_looks = 0
-            if monotonic() > self._heartbeat_s:
-                send_heartbeat(self._connection)
+            if time.monotonic() > self._heartbeat_s:
+                send_sign(self._connection, Sign.UPDATE)
         self._updated_s = self._now_s
+        self._slept_s, self._num_sleepy_looks = 0.0, 0
 
     def connect(self, node: LaunchSpec, /, **options: Any) -> GroupExchange:
         """See `VirtualTime`."""
@@ -123,8 +139,21 @@ class ForkTime:
     def note_look(self) -> None:
         """The rank looks at what its node has sent."""
         self._num_looks += 1
-        if self._num_looks > _MAX_LOOKS and threading.current_thread() is threading.main_thread():
-            self.sleep(POLL_S)
+        if threading.current_thread() is not threading.main_thread():
+            return
+        slept_s, self._slept_s = self._slept_s, 0.0
+        self._num_sleepy_looks += slept_s > 0
+        if self._num_looks > _MAX_LOOKS or (slept_s and self._num_sleepy_looks >= _MAX_SLEEPY_LOOKS):
+            self.sleep(max(POLL_S, slept_s))
+
+    def note_real_sleep(self, duration_s: float) -> None:
+        """The script calls `time.sleep`. That stays real, since it may wait for a file, a program or the wall clock. Nor does
+        it take virtual time, unless the script polls its node: the machine decides how often such a wait sleeps."""
+        if self._codistiller is not None and duration_s > 0:
+            self._slept_s += float(duration_s)
+            if not self._has_lent_core:
+                self._has_lent_core = True
+                send_sign(self._connection, Sign.SLEEP)
 
     def meet(self, pause_s: float | None) -> None:
         """End this turn, and begin the next after `pause_s`, or with None, after the time of an update."""
@@ -140,8 +169,8 @@ class ForkTime:
         gpu_bytes = torch.cuda.memory_reserved() if torch.cuda.is_initialized() else 0
         send(self._connection, Turn(sent, self._now_s, pause_s, num_steps, gpu_bytes))
         self._resumption = receive_resumption(self._connection)
-        self._heartbeat_s = monotonic() + _HEARTBEAT_INTERVAL_S
-        self._now_s = self._resumption.now_s
+        self._heartbeat_s = time.monotonic() + _HEARTBEAT_INTERVAL_S
+        self._now_s, self._has_lent_core = self._resumption.now_s, False
         for data in self._resumption.orders:
             message = decode_link_message(data)
             assert isinstance(message, Welcome | NodeOrder), "the simulator has encoded it"
