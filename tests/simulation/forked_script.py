@@ -29,6 +29,9 @@ def misbehave(step: int) -> None:
     if "crashes once" in does and step == 30 and not (site.folder / "crashed").exists():
         (site.folder / "crashed").touch()
         raise KeyError("once")
+    if "hangs once" in does and step == 30 and not (site.folder / "hung").exists():
+        (site.folder / "hung").touch()
+        time.sleep(1000)
     if "is killed" in does and step == 5:
         os.kill(os.getpid(), signal.SIGKILL)
     if "quits" in does and step == 5:

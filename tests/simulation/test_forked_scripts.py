@@ -21,7 +21,7 @@ from p2pcodistill.core.group.link_messages import FrameOffered, LinksKnown, Vers
 from p2pcodistill.core.node.workers import group_process
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.telemetry.log import read_events
-from p2pcodistill.errors import ConfigError, GroupError, NeedsRealNodesError
+from p2pcodistill.errors import ConfigError, GroupError, MachineError, NeedsRealNodesError
 from p2pcodistill.simulation.files import write_scenario
 from p2pcodistill.simulation.forking.template import CAN_FORK
 from p2pcodistill.simulation.jobs import make_jobs
@@ -30,6 +30,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.job import originals_of
 from p2pcodistill.simulation.scripts.memory import Footprint
 from p2pcodistill.simulation.virtual.forked import cores, probe, run_ahead
+from p2pcodistill.simulation.virtual.forked.frame_files import JobFrameFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
 from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Sign, Turn, receive_turn, send
 from p2pcodistill.simulation.virtual.forked.rank import ForkTime
@@ -360,6 +361,22 @@ def test_a_loop_that_polls_its_node_passes_the_time_of_its_sleeps() -> None:
             fork.note_real_sleep(2.0)
             fork.note_look()
         assert [receive_turn(ours), receive_turn(ours)] == [Sign.SLEEP, Turn([], 1.0, 2.0, 0, 0)]
+
+
+def test_a_hang_is_followed_by_a_restart_if_the_scenario_allows_one(project: Project) -> None:
+    run = project.run(ALONE, [["saves", "hangs once"], ()], group={"max_restarts": 1, "hang_timeout_s": 3})
+    assert run.events("0", "group-hung") and run.last("0", "training-started")["start_step"] == 30
+
+
+def test_a_lone_site_with_long_steps_is_not_taken_for_stuck(project: Project, alone: Run) -> None:
+    assert project.run(ALONE, virtual={"step_time_s": 600}).models() == alone.models()[:2]
+
+
+def test_a_full_disk_gets_one_line(tmp_path: Path) -> None:
+    (tmp_path / "frame").symlink_to("/dev/full")
+    frame: Any = SimpleNamespace(signed=SimpleNamespace(frame_id="frame"), chunks=[b"weights"])
+    with pytest.raises(MachineError, match=r"No space left.*--resume"):
+        JobFrameFiles(tmp_path).hold(frame)
 
 
 def test_much_output_is_cut(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.checkpoint.store.store import Store
+from p2pcodistill.errors import MachineError
 from p2pcodistill.simulation.virtual.disk import MemoryFrame
 
 _NUM_KEPT_OFFERS = 2
@@ -22,11 +23,17 @@ class JobFrameFiles:
         self._num_holders: Counter[str] = Counter()
 
     def hold(self, frame: MemoryFrame) -> None:
-        """Raises OSError."""
+        """Raises MachineError."""
         name = frame.signed.frame_id
         if not self._num_holders[name]:
-            with (self.folder / name).open("wb") as file:
-                file.writelines(frame.chunks)
+            try:
+                with (self.folder / name).open("wb") as file:
+                    file.writelines(frame.chunks)
+            except OSError as error:
+                raise MachineError(
+                    f"cannot write a checkpoint to {self.folder} ({error.strerror}): free some disk space, and continue "
+                    "with simulate --resume latest"
+                ) from None
         self._num_holders[name] += 1
 
     def release(self, name: str) -> None:

@@ -111,12 +111,15 @@ class Launches:
         for path, data in self._description.items():
             path.write_bytes(data)
 
-    def look(self, busy_s: float, report: Report) -> None:
-        """The script has been computing for so many real seconds without a word."""
+    def look(self, busy_s: float, report: Report, *, may_restart: bool) -> bool:
+        """The script has been computing for so many real seconds without a word. Returns whether it hangs, and has to be
+        killed for a restart."""
         self._require_one_rank()
         shorten_log(self._paths.group_log)
         if 0 < self.group.hang_timeout_s < busy_s:
             report(GroupHung(busy_s))
+            if may_restart:
+                return True
             raise GroupError(
                 f"{script_at(self._job, self._place)} has made no step for {busy_s:.0f} s, so it was ended: if it needs "
                 f"longer, raise group.hang_timeout_s; its output is in {self._paths.group_log}\n{self._tail()}".strip()
@@ -124,6 +127,7 @@ class Launches:
         if busy_s >= self._next_stall_s:
             report(GroupStalled(busy_s, self._tail(1)))
             self._next_stall_s *= 2
+        return False
 
     def judge(
         self, status: int, state: SiteState, report: Report, restart_in_s: float | None, *, is_stopped: bool

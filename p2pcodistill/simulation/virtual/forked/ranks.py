@@ -3,7 +3,7 @@ do."""
 
 from __future__ import annotations
 
-import functools
+import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -99,8 +99,7 @@ class ScriptRanks:
     def launch(self, offers: Sequence[CheckpointOffer]) -> None:
         """See `VirtualRanks`. The script gets its offers when it joins."""
         self._launches.prepare()
-        look = functools.partial(self._launches.look, report=self._node.report)
-        script = ScriptLaunch(self._launches.fork, look, self._fail_early)
+        script = ScriptLaunch(self._launches.fork, self._look, self._fail_early)
         run_ahead = RunAhead(has_peers=bool(self._node.links))
         self._launch = launch = _Launch(script, OfferedFiles(self._shared.files), run_ahead)
         self.num_steps, self.stepped_s, self.has_finished = 0, self._clock.now_s, False
@@ -183,14 +182,15 @@ class ScriptRanks:
         if (turn := self._shared.cores.turn_of(launch.script)) is None:
             self._note_exit(launch)
             return
+        if turn.num_steps != self.num_steps:  # now, as the turn may end many steps later
+            self.stepped_s = turn.now_s
         for time_s, data, frame in turn.sent:
             self._clock.call_at(time_s, self._hear, launch, data, frame)
         self._clock.call_at(turn.now_s + _MOMENT_S, self._end_turn, launch, turn)
 
     def _end_turn(self, launch: _Launch, turn: Turn) -> None:
         if launch is self._launch:
-            if turn.num_steps != self.num_steps:
-                self.num_steps, self.stepped_s = turn.num_steps, turn.now_s
+            self.num_steps = turn.num_steps
             if turn.pause_s == 0:
                 launch.run_ahead.note_frame(turn.num_steps)
             self._resume(launch, turn.now_s, turn.pause_s)
@@ -241,6 +241,12 @@ class ScriptRanks:
                 self._node.feed(gossip.RanksStopped())
 
     # --- the end of a launch -------------------------------------------------------------------------------------------
+
+    def _look(self, busy_s: float) -> None:
+        may_restart = self._num_restarts < self._launches.group.max_restarts
+        if self._launches.look(busy_s, self._node.report, may_restart=may_restart):
+            assert self._launch is not None and self._launch.script.fork is not None, "it is computing"
+            self._launch.script.fork.send_signal(signal.SIGKILL)  # which counts as a crash
 
     def _fail_early(self, status: int) -> None:
         """An exit that ends the job need not wait for its virtual time, which a script that hangs would never let come."""
