@@ -35,6 +35,7 @@ arms = [{ name = "together", kind = "codistilled" }]
         ("lab.toml --set virtual.step_time_s=2 --real-nodes", "processes", "on real nodes."),
         ("train.py --namespaces", "processes", "on real nodes."),
         ("train.py --ranks 2", "processes", "on real nodes, because each site has 2 ranks"),
+        ("train.py --step-time 1 --set group.num_ranks=2", "processes", "Step times do not apply"),
         ("train.py --cross-site", "processes", "on real nodes, because cross_site"),
     ],
 )
@@ -61,6 +62,7 @@ def test_a_site_without_a_step_time_of_its_own_has_the_common_one() -> None:
     [
         ("train.py --step-time 1 --real-nodes", "is for virtual time"),
         ("train.py --step-time 1 --ranks 2", "is for virtual time"),
+        ("train.py --step-time 1 --cross-site", "is for virtual time"),
         ("train.py --step-time 1 2", "2=1.5 for site 2"),
         ("train.py --step-time lima=2", "'lima', which is not a site"),
         ("small.toml --real-nodes", '--real-nodes is for mode = "processes"'),

@@ -249,10 +249,10 @@ def _step_time_overrides(options: argparse.Namespace) -> list[str]:
     """The keys of `[virtual]` that `--step-time` stands for, as assignments of `--set`."""
     if not options.step_time:
         return []
-    if options.real_nodes or options.namespaces or (options.ranks or 1) > 1:
+    if options.real_nodes or options.namespaces or options.cross_site or (options.ranks or 1) > 1:
         raise ConfigError(
-            "--step-time is for virtual time, and --real-nodes, --namespaces and several --ranks run real nodes: "
-            "leave one out"
+            "--step-time is for virtual time, and --real-nodes, --namespaces, --cross-site and several --ranks run real "
+            "nodes: leave one out"
         )
     times_s = dict(options.step_time)
     if len(times_s) < len(options.step_time):

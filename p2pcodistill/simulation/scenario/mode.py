@@ -28,7 +28,9 @@ def mode_in_words(scenario: ScenarioConfig, why_real_nodes: str | None) -> str:
     """The first line that a simulation of a script prints."""
     start = f"Simulating {printable(scenario.title)} at {len(scenario.sites)} sites"
     if scenario.mode == "processes":
-        return f"{start} on real nodes" + (f", because {why_real_nodes}." if why_real_nodes else ".")
+        return f"{start} on real nodes" + (
+            f", because {why_real_nodes}. Step times do not apply." if why_real_nodes else "."
+        )
     times_s = [*map(scenario.virtual.step_time_s_of, scenario.site_names)]
     span = " to ".join(f"{time_s:g}" for time_s in sorted({min(times_s), max(times_s)}))
     return f"{start} in virtual time, with {span} s per step."
