@@ -136,12 +136,14 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    "arm", [CODISTILLED, AVERAGED, GLOBAL, SPARSE], ids=["distils", "averages", "global", "sparse"]
+    ("arm", "steps"),
+    [(CODISTILLED, {}), (CODISTILLED, {"step_time_tail": "lognormal"})]
+    + [(arm, {"site_step_times_s": {"2": 0.13}}) for arm in (AVERAGED, GLOBAL, SPARSE)],
+    ids=["distils", "distils-unsteadily", "averages", "global", "sparse"],
 )
 def test_each_training_mode_gains_and_repeats_itself_whatever_the_cores_and_the_load(
-    project: Project, alone: Run, arm: dict[str, Any]
+    project: Project, alone: Run, arm: dict[str, Any], steps: dict[str, Any]
 ) -> None:
-    steps = {"step_time_tail": "lognormal"} if arm is CODISTILLED else {"site_step_times_s": {"2": 0.13}}
     keys = {"links": [{"between": "all", "latency_ms": 40}], "virtual": steps}
     first = project.run(arm, [(), (), ()], num_cores=1, **keys)
     second = project.run(arm, [["dawdles"], (), ["dawdles"]], num_cores=8, **keys)
