@@ -128,10 +128,9 @@ def test_a_script_that_never_takes_the_global_model_is_compared_without_it(tmp_p
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux runs scripts in virtual time")
 def test_more_sites_than_fit_into_memory_are_refused_before_they_start(tmp_path: Path) -> None:
     (tmp_path / "seen.txt").write_text("by hand")
-    # A 200th of the machine's memory, which the script only takes in its first step.
-    ballast = f"    ballast = globals().get('ballast') or b'x' * {psutil.virtual_memory().total // 200}\n"
-    script = SCRIPT.replace("    optimizer.step()\n", ballast)
+    # A 200th of the machine's memory.
+    script = f"ballast = b'x' * {psutil.virtual_memory().total // 200}\n{SCRIPT}"
     run = simulate(tmp_path, script, "--sites=256", "--topology=ring", "--", "seen.txt")
     fitting = re.search(r"host memory, .* at most (\d+) sites", run.stderr)
     assert run.returncode == 2 and fitting and int(fitting[1]) < 200, run.stderr
-    assert not [*tmp_path.glob("runs/latest/**/group.log")]
+    assert len([*tmp_path.glob("runs/latest/*/*/group.log")]) == 1

@@ -46,6 +46,9 @@ def misbehave(step: int) -> None:
         (site.folder / "here").touch()
         while len([*site.folder.parent.glob("*/here")]) < site.num_sites:
             time.sleep(0.01)
+    if "grows" in does and step == 0:
+        globals()["ballast"] = b"x" * (200 << 20)
+        (site.folder / "grown").touch()
     if "prints" in does:
         print("x" * 100_000)
 

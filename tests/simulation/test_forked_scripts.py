@@ -106,6 +106,7 @@ class Project:
         folder.mkdir(parents=True)
         scenario = write_scenario(self.scenario(*arguments, **keys), None, folder)
         setup = self.template.setup.model_copy(update={"num_cores": num_cores})
+        Path(setup.template, "footprint.json").unlink(missing_ok=True)  # of an earlier test
         try:
             for job in make_jobs(scenario):
                 with pytest.MonkeyPatch.context() as patch:
@@ -331,6 +332,15 @@ def test_memory_is_measured_in_the_job_itself_before_a_second_site_starts(
     assert len(launches) == 3 and run.models() == alone.models()[:2]
     footprint = probe.read_footprint(project.template.folder)
     assert footprint is not None and footprint.num_trained == 292 and footprint.host_bytes > 10**6
+
+
+def test_memory_of_the_first_step_is_measured_before_a_second_site_takes_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probe, "spare_bytes", lambda: 600 << 20)
+    with pytest.raises(ConfigError, match="GB of host memory"):
+        project.run(AVERAGED, [["grows"]] * 3, num_cores=8, virtual={"probes_memory": True})
+    assert len([*project.folder.glob("runs/*/*/*/grown")]) == 1
 
 
 def test_only_the_sites_own_gpus_and_tensors_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

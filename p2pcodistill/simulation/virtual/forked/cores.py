@@ -61,12 +61,11 @@ class ScriptLaunch:
 class Cores:
     """Runs `num_at_once` turns at a time, in the order in which they are needed. `meanwhile` is called now and then.
 
-    With a `probe`, the first turn runs alone, so that no other site loads its model before that one has been measured.
+    With a `probe`, no second site loads its model, or makes its first step, before one has been measured at that point.
     """
 
     def __init__(self, num_at_once: int, meanwhile: Callable[[], None], probe: Probe | None = None) -> None:
         self._num_at_once, self._meanwhile, self._probe = num_at_once, meanwhile, probe
-        self._is_first_alone = probe is not None
         self._queue: list[tuple[float, int, ScriptLaunch, Resumption]] = []
         self._numbers = itertools.count()
         self._running: dict[ScriptLaunch, list[int]] = {}
@@ -97,8 +96,7 @@ class Cores:
             for descriptor, _ in self._poller.poll(1000 * timeout_s):
                 if descriptor in self._by_descriptor:
                     self._read(self._by_descriptor[descriptor], descriptor)
-        num_at_once = 1 if self._is_first_alone else self._num_at_once + len(self._sleepers)
-        while self._queue and len(self._running) < num_at_once:
+        while self._queue and self._has_core_for(self._queue[0][2]):
             _, _, script, resumption = heapq.heappop(self._queue)
             self._running[script] = [each.fileno() for each in script.begin_turn(resumption)]
             for descriptor in self._running[script]:
@@ -114,6 +112,10 @@ class Cores:
                 script = self._ended.pop(0)
                 assert script.fork is not None, "it has run"
                 script.ended_early(script.fork.wait())
+
+    def _has_core_for(self, script: ScriptLaunch) -> bool:
+        is_alone = self._probe is not None and self._probe.must_run_alone(has_started=script.fork is not None)
+        return len(self._running) - len(self._sleepers) < (1 if is_alone else self._num_at_once)
 
     def _read(self, script: ScriptLaunch, descriptor: int) -> None:
         assert script.connection is not None, "it is running"
@@ -135,7 +137,7 @@ class Cores:
                 self._probe.note_turn(script.fork.pid, script.turn)
         else:
             self._ended.append(script)
-        script.is_busy = self._is_first_alone = False
+        script.is_busy = False
         self._sleepers.discard(script)
         for each in self._running.pop(script):
             self._forget(each)

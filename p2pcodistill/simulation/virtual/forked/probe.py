@@ -25,7 +25,7 @@ _QUERY_GPUS = ("nvidia-smi", "--query-gpu=memory.free", "--format=csv,noheader,n
 
 
 class Probe:
-    """Follows the first script that ends a turn, from its `join` to its first steps. Create it before any script starts.
+    """Measures the first script to join, and the first to make each of the first steps. Create it before any starts.
 
     `check` gets each measurement. The last is left in the folder of the `template`, for all jobs of the simulation.
     """
@@ -36,16 +36,18 @@ class Probe:
         self._file, self._check, self._num_gpus = Path(template, _FOOTPRINT_FILE), check, len(gpus)
         self._free_host_bytes = spare_bytes()
         self._free_gpu_bytes = _least_free_bytes(gpus[:num_sites]) if gpus else None
-        self._pid: int | None = None
         self._num_steps = -1
         self._is_over = False
         self.num_trained = 0
         """The script's trained parameters, once they are known."""
 
+    def must_run_alone(self, *, has_started: bool) -> bool:
+        """Whether a script's next turn may take memory that is not measured yet, and so has to run alone."""
+        return self._num_steps < (1 if has_started else 0)
+
     def note_turn(self, pid: int, turn: Turn) -> None:
         """The script in the process `pid` has ended this `turn`, and stands still."""
-        self._pid = self._pid or pid
-        if self._is_over or pid != self._pid or turn.num_steps == self._num_steps:
+        if self._is_over or turn.num_steps <= self._num_steps:
             return
         self._num_steps = turn.num_steps
         on_gpu = turn.gpu_bytes and self._free_gpu_bytes is not None

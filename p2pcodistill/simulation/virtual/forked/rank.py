@@ -147,8 +147,8 @@ class ForkTime:
             self.sleep(max(POLL_S, slept_s))
 
     def note_real_sleep(self, duration_s: float) -> None:
-        """The script calls `time.sleep`. That stays real, since it may wait for a file, a program or the wall clock. Nor does
-        it take virtual time, unless the script polls its node: the machine decides how often such a wait sleeps."""
+        """The script calls `time.sleep`. That stays real, since it may wait for a file, a program or the wall clock. The
+        machine decides how often such a wait sleeps, so it only takes virtual time if the script polls its node."""
         if self._codistiller is not None and duration_s > 0:
             self._slept_s += float(duration_s)
             if not self._has_lent_core:
