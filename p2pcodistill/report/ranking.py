@@ -250,8 +250,8 @@ def _harms_more(
     num_sites = max(map(len, ranked.values()))
     found = set()
     for (one, other, site), each in verdicts(family, num_arms=len(ranked), num_sites=num_sites).items():
-        worse, better = (one, other) if each.outcome.endswith("worse") else (other, one)
-        is_decided = each.outcome.endswith(("worse", "better"))
+        worse, better = (one, other) if each.outcome == "worse" else (other, one)
+        is_decided = each.outcome in ("worse", "better")
         if is_decided and site in harmed[worse] and len(harmed[worse]) > len(harmed[better]):
             found.add((worse, better))
     return found

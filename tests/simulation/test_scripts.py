@@ -447,6 +447,7 @@ def test_the_best_way_harms_the_fewest_sites() -> None:
 
     assert best(a=(1.003, 0.6), b=(1.0, 0.9)) == "a", "so slight a harm may be chance"
     assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == "good"
+    assert best(a=(1.051, 0.6), b=(1.049, 0.94)) == "a", "both bring a site equally close to harm"
     assert best(idle=(1, 1), harmful=(1, 2)) is None
     assert best(idle=(1, 0.99), harsh=(0.1, 1.1)) == "harsh", "doing nothing harms nobody"
     assert best(mild=(0.9, 0.9), unstable=(0.1, math.nan)) == "mild"
@@ -458,7 +459,7 @@ def test_the_best_way_harms_the_fewest_sites() -> None:
         ((0.5, 0.5), (0.51, 0.51), spent(11, waiting_s=100), "cheap"),
         ((0.5, 0.5), (0.51, 0.51), None, "dear"),
         ((0.5, 0.5), (0.51, 0.6), spent(11), "dear"),
-        ((0.5, 1.04), (0.51, 1.06), spent(11), "dear"),  # it harms a site
+        ((0.5, 1.0), (0.46, 1.06), spent(11), "dear"),  # it harms a site
         ((0.94, 1.0), (0.97, 1.0), spent(11), "dear"),  # its gain may be chance
     ],
 )
