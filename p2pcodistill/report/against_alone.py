@@ -15,7 +15,7 @@ from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import looks_like_score, obstacles
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.significance import LossVerdict, Paired, verdict, verdicts
+from p2pcodistill.report.significance import LossVerdict, Paired, site_verdicts, verdict
 
 _Pairs: TypeAlias = list[tuple[ArmResult, ArmResult]]
 """An arm and its baseline, for each seed."""
@@ -25,23 +25,31 @@ def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[
     """For `summary.json`: an entry for each site of each codistilled arm, against the local-only arm `baseline`.
 
     Its metrics are means over the seeds under which the site has finished in both. If the verdict is `unknown`, the
-    entry says `why`. The sites of an arm are tested as one family.
+    entry says `why`.
     """
-    entries = []
-    for name, sites in _paired(arms, baseline).items():
-        samples = {site: _sample(_runs(site, pairs)) for site, pairs in sites.items()}
-        family = {
+    paired = _paired(arms, baseline)
+    samples = {
+        name: {site: _sample(_runs(site, pairs)) for site, pairs in sites.items()}
+        for name, sites in paired.items()
+    }
+    families = {
+        name: {
             site: Paired(_losses(site, sites[site]), of["count"] if of else None)
-            for site, of in samples.items()
+            for site, of in samples[name].items()
         }
+        for name, sites in paired.items()
+    }
+    entries = []
+    for name, of_sites in site_verdicts(families).items():
+        sites = paired[name]
         seeds = {pair[0].seed: pair for pairs in sites.values() for pair in pairs}
         votes = {
             seed: looks_like_score([run for arm in pair for run in arm.sites.values()])
             for seed, pair in seeds.items()
         }
-        for site, found in verdicts(family, num_sites=len(family)).items():
+        for site, found in of_sites.items():
             entries.append(
-                {"arm": name, "site": site, **_entry(site, sites[site], found, samples[site], votes)}
+                {"arm": name, "site": site, **_entry(site, sites[site], found, samples[name][site], votes)}
             )
     return entries
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from statistics import fmean
 from typing import Any
@@ -17,11 +17,15 @@ from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.significance import (
+    ALPHA,
+    BASELINE_ALPHA,
     MIN_GAP_RATIO,
     NUM_SEEDS,
+    PAIRS_ALPHA,
     LossVerdict,
     Paired,
     may_be_harmed,
+    site_verdicts,
     verdicts,
 )
 
@@ -76,13 +80,13 @@ def rank_arms(
     runs = {name: [arm for arm in arms if arm.name == name and arm.is_finished] for name in names}
     local = [arm for arm in arms if arm.name == baseline and arm.is_finished]
     known = {(of["arm"], of["site"]): LossVerdict(of["verdict"], of.get("tie_reason")) for of in ways}
-    sites = {name: paired for name, own in runs.items() if (paired := _sites(own, local, known))}
+    sites = _sites(runs, local, known)
     if not sites:
         return None
     rows = {name: {"arm": name, **_gains(of), **_results(runs[name], metric)} for name, of in sites.items()}
     gaining = {name: sites[name] for name, row in rows.items() if row["gain_ratio"] is not None}
     against_baseline = {name: _against_baseline(of) for name, of in gaining.items()}
-    for name, found in verdicts(against_baseline, num_arms=len(gaining) + 1).items():
+    for name, found in verdicts(against_baseline, num_arms=len(gaining) + 1, alpha=BASELINE_ALPHA).items():
         rows[name] |= {"against_alone": found.outcome, "tie_reason_alone": found.tie_reason}
     ranked = sorted(gaining, key=lambda name: -rows[name]["gain_ratio"]) if is_complete else []
     best, against_best = _against_best({name: sites[name] for name in ranked}, rows)
@@ -119,8 +123,30 @@ def has_gain(row: Row) -> bool:
 
 
 def _sites(
-    runs: Sequence[ArmResult], local: Sequence[ArmResult], known: Mapping[tuple[str, str], LossVerdict]
-) -> _Sites:
+    runs: Mapping[str, Sequence[ArmResult]],
+    local: Sequence[ArmResult],
+    known: Mapping[tuple[str, str], LossVerdict],
+) -> dict[str, _Sites]:
+    """By arm, without arms that have no site to compare. A script's verdicts are `known`; a task's are found here."""
+    paired = {name: sites for name, own in runs.items() if (sites := _paired_sites(own, local))}
+    if any((name, site) not in known for name, sites in paired.items() for site in sites):
+        families = {
+            name: {
+                site: Paired([*of.losses.values()], of.history.state.scores.num_rows)
+                for site, of in sites.items()
+            }
+            for name, sites in paired.items()
+        }
+        tested = site_verdicts(families)
+        known = {(name, site): found for name, of in tested.items() for site, found in of.items()} | {**known}
+    return {
+        name: {site: replace(of, verdict=known[name, site]) for site, of in sites.items()}
+        for name, sites in paired.items()
+    }
+
+
+def _paired_sites(runs: Sequence[ArmResult], local: Sequence[ArmResult]) -> _Sites:
+    """The sites of one arm, as yet without verdicts."""
     baselines = {(arm.seed, site): history for arm in local for site, history in _finished(arm).items()}
     losses: dict[str, dict[int, tuple[float, float]]] = {}
     histories: dict[str, SiteHistory] = {}
@@ -132,14 +158,7 @@ def _sites(
                     baseline.evaluations[-1][1],
                 )
                 histories[site] = history
-    family = {
-        site: Paired([*of.values()], histories[site].state.scores.num_rows) for site, of in losses.items()
-    }
-    found = verdicts(family, num_sites=len(family))
-    return {
-        site: _RankedSite(of, known.get((runs[0].name, site), found[site]), histories[site])
-        for site, of in losses.items()
-    }
+    return {site: _RankedSite(of, LossVerdict("unknown"), histories[site]) for site, of in losses.items()}
 
 
 def _finished(arm: ArmResult) -> dict[str, SiteHistory]:
@@ -213,10 +232,14 @@ def _against_best(
         }
         for higher, lower in itertools.combinations(ranked, 2)
     }
+    all_differ = all(rows[name]["against_alone"] in ("better", "worse") for name in ranked)
+    alpha = ALPHA if all_differ else PAIRS_ALPHA
     of_means = verdicts(
-        {pair: Paired(_mean_losses(of.values())) for pair, of in pairs.items()}, num_arms=len(ranked)
+        {pair: Paired(_mean_losses(of.values())) for pair, of in pairs.items()},
+        num_arms=len(ranked),
+        alpha=alpha,
     )
-    harms_more = _harms_more(ranked, pairs)
+    harms_more = _harms_more(ranked, pairs, alpha)
     # An arm that does nothing harms no site, which is no reason to prefer it.
     rivals = next(
         filter(None, ([of for of in ranked if has(rows[of])] for has in (has_clear_gain, has_gain, bool)))
@@ -235,7 +258,9 @@ def _against_best(
 
 
 def _harms_more(
-    ranked: Mapping[str, _Sites], pairs: Mapping[tuple[str, str], Mapping[str, tuple[_BySeed, _BySeed]]]
+    ranked: Mapping[str, _Sites],
+    pairs: Mapping[tuple[str, str], Mapping[str, tuple[_BySeed, _BySeed]]],
+    alpha: float,
 ) -> set[tuple[str, str]]:
     """Each pair of arms of which the first harms more sites, and is worse than the second at one of these. Without that
     condition, chance would decide between two arms that bring a site equally close to being harmed."""
@@ -249,7 +274,8 @@ def _harms_more(
     }
     num_sites = max(map(len, ranked.values()))
     found = set()
-    for (one, other, site), each in verdicts(family, num_arms=len(ranked), num_sites=num_sites).items():
+    tested = verdicts(family, num_arms=len(ranked), num_sites=num_sites, alpha=alpha)
+    for (one, other, site), each in tested.items():
         worse, better = (one, other) if each.outcome == "worse" else (other, one)
         is_decided = each.outcome in ("worse", "better")
         if is_decided and site in harmed[worse] and len(harmed[worse]) > len(harmed[better]):

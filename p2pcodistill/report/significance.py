@@ -2,19 +2,25 @@
 
 Seeds are the only replicates: sites exchange weights, so their noise may be correlated. Comparisons that are reported
 together form a family, and are tested together, so that many arms or sites do not make a false verdict more likely.
+
+A simulation has three kinds of families: arms against the baseline, arms against each other, and the sites of an arm.
+They share `ALPHA` as long as the arms may equal the baseline. The first kind is the gatekeeper of the other two, which
+get all of `ALPHA` once their arms are known to differ from the baseline.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from statistics import fmean
 from typing import Literal, NamedTuple
 
 from p2pcodistill.report.sample import rows_needed
 
 ALPHA = 0.04
-"""The share of families of equal arms that get a verdict. It leaves a margin to the 5 % that the manual promises."""
+"""The share of simulations of equal arms that get a verdict. It leaves a margin to the 5 % that the manual promises."""
+BASELINE_ALPHA, PAIRS_ALPHA, SITES_ALPHA = 0.025, 0.01, 0.005
+"""The parts of `ALPHA` for the three kinds of families."""
 MIN_GAP_RATIO = 0.001
 LARGE_GAP_RATIO = 0.05
 """With one seed, a smaller gap is only probable. With several, a larger one that fails the test calls for more seeds."""
@@ -33,10 +39,15 @@ class Paired(NamedTuple):
     num_examples: int | None = None
 
     @property
+    def relative(self) -> list[tuple[float, float]]:
+        """The `losses` in units of the mean reference."""
+        unit = fmean(abs(reference) for _, reference in self.losses) or 1.0
+        return [(loss / unit, reference / unit) for loss, reference in self.losses]
+
+    @property
     def gaps(self) -> list[float]:
         """Each loss minus its reference, as a fraction of the mean reference."""
-        unit = fmean(abs(reference) for _, reference in self.losses) or 1.0
-        return [(loss - reference) / unit for loss, reference in self.losses]
+        return [loss - reference for loss, reference in self.relative]
 
     @property
     def log_ratios(self) -> list[float]:
@@ -66,25 +77,49 @@ def verdict(losses: Sequence[tuple[float, float]], num_examples: int | None = No
 
 
 def verdicts[Key: Hashable](
-    family: Mapping[Key, Paired], *, num_arms: int = 2, num_sites: int = 1
+    family: Mapping[Key, Paired], *, num_arms: int = 2, num_sites: int = 1, alpha: float = ALPHA
 ) -> dict[Key, LossVerdict]:
     """The verdict on each comparison of a `family`, which compares `num_arms` arms at each of `num_sites` sites.
 
-    A gap is significant if the two-sided t-test of its `log_ratios` passes at `ALPHA`, and it also passes with the
+    A gap is significant if the two-sided t-test of its `log_ratios` passes at `alpha`, and it also passes with the
     family's pooled variance and Bonferroni's correction. Three seeds estimate a variance so poorly that the correction
     would leave the first test no power. But one noisy arm inflates the pooled variance, so a gap also counts if it
     passes the first test with a fourfold correction.
     """
-    gaps = {key: each.log_ratios for key, each in family.items() if each.is_finite and len(each.losses) > 1}
-    significant = _significant(gaps, num_arms, num_sites) if gaps else set()
+    significant = _significant(family, num_arms, num_sites, alpha)
     return {key: _verdict(each, key in significant) for key, each in family.items()}
 
 
-def _significant[Key: Hashable](gaps: Mapping[Key, list[float]], num_arms: int, num_sites: int) -> set[Key]:
+def site_verdicts(arms: Mapping[str, Mapping[str, Paired]]) -> dict[str, dict[str, LossVerdict]]:
+    """The verdict against the baseline on each site of each of a simulation's `arms`."""
+    means = {name: _mean_of(sites.values()) for name, sites in arms.items()}
+    differing = _significant(means, sum(mean.is_finite for mean in means.values()) + 1, 1, BASELINE_ALPHA)
+    return {
+        name: verdicts(
+            sites, num_sites=len(sites), alpha=ALPHA if name in differing else SITES_ALPHA / len(arms)
+        )
+        for name, sites in arms.items()
+    }
+
+
+def _mean_of(sites: Collection[Paired]) -> Paired:
+    """The mean of the `relative` losses, over the sites that have finite ones under all seeds."""
+    num_seeds = max((len(site.losses) for site in sites), default=0)
+    complete = [site.relative for site in sites if site.is_finite and len(site.losses) == num_seeds]
+    by_seed = zip(*complete, strict=True)
+    return Paired([(fmean(loss for loss, _ in of), fmean(other for _, other in of)) for of in by_seed])
+
+
+def _significant[Key: Hashable](
+    family: Mapping[Key, Paired], num_arms: int, num_sites: int, alpha: float
+) -> set[Key]:
+    gaps = {key: each.log_ratios for key, each in family.items() if each.is_finite and len(each.losses) > 1}
+    if not gaps:
+        return set()
     from scipy.special import stdtrit  # late: most reports do without
 
     def critical(freedom: float, num_tests: float) -> float:
-        return -float(stdtrit(freedom, ALPHA / max(1.0, num_tests) / 2))
+        return -float(stdtrit(freedom, alpha / max(1.0, num_tests) / 2))
 
     means = {key: fmean(each) for key, each in gaps.items()}
     squares = {key: math.fsum((gap - means[key]) ** 2 for gap in each) for key, each in gaps.items()}

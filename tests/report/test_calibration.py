@@ -1,11 +1,10 @@
-"""How often three seeds give a verdict on equal arms, and how often they find a real gap.
+"""How often a simulation gives a verdict on equal arms, and how often it finds a real gap.
 
 To print the rates: pytest tests/report/test_calibration.py -s
 """
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 from typing import Any
@@ -19,7 +18,7 @@ from p2pcodistill.report.ranking import rank_arms
 
 
 def rankings(
-    losses: Sequence[Any], num_sites: int, own: float, shared: float, num_trials: int
+    losses: Sequence[Any], num_sites: int, own: float, shared: float, num_trials: int, num_seeds: int = 3
 ) -> Iterator[dict[str, Any]]:
     """Of arms with these true `losses`, for all sites or for each, against 1 in the baseline. In each run, every site has
     noise of its `own`, and noise that is `shared` by all. Sites differ in scale, and a seed shifts all arms alike."""
@@ -29,15 +28,15 @@ def rankings(
         ArmResult(
             name, "codistilled", seed, {str(site): SiteHistory(finished=True) for site in range(num_sites)}
         )
-        for seed in range(3)
+        for seed in range(num_seeds)
         for name in (*names, "alone")
     ]
     histories = [history for arm in arms for history in arm.sites.values()]
     for _ in range(num_trials):
         noise_RAS = (
-            rng.normal(0, own, (3, *true_AS.shape))
-            + rng.normal(0, shared, (3, len(true_AS), 1))
-            + rng.normal(0, 0.1, (3, 1, 1))
+            rng.normal(0, own, (num_seeds, *true_AS.shape))
+            + rng.normal(0, shared, (num_seeds, len(true_AS), 1))
+            + rng.normal(0, 0.1, (num_seeds, 1, 1))
         )
         drawn_RAS = true_AS * rng.lognormal(0, 1, num_sites) * np.exp(noise_RAS)
         for history, loss in zip(histories, drawn_RAS.ravel().tolist(), strict=True):
@@ -70,23 +69,43 @@ def test_equal_arms_seldom_get_a_verdict(
     assert rate(verdicts, f"{num_arms} arms, {num_sites} sites, noise {own} + {shared}: any verdict") < 0.05
 
 
-@pytest.mark.parametrize(("own", "shared"), NOISE)
-def test_arms_that_equal_the_baseline_seldom_get_a_verdict(own: float, shared: float) -> None:
-    trials = [ranking["arms"] for ranking in rankings([1.0] * 3, 6, own, shared, 400)]
-    of_means = (any(row["against_alone"] != "tie" for row in rows) for rows in trials)
-    of_sites = (bool(row["improved_sites"] or row["harmed_sites"]) for row in itertools.chain(*trials))
-    assert rate(of_means, "a verdict on any arm") < 0.05
-    assert rate(of_sites, "a verdict on any site of an arm") < 0.05
-
-
-@pytest.mark.parametrize("num_arms", [2, 8])
-@pytest.mark.parametrize(("own", "shared", "least"), [(0.02, 0.0, 0.95), (0.03, 0.015, 0.6)])
-def test_a_gap_of_ten_per_cent_is_usually_found(
-    num_arms: int, own: float, shared: float, least: float
+@pytest.mark.parametrize(
+    ("num_arms", "num_sites", "own", "shared"), [(1, 4, 0.03, 0.0), (2, 2, 0.0, 0.08), (3, 6, 0.04, 0.04)]
+)
+def test_arms_that_equal_the_baseline_seldom_get_any_verdict_in_a_simulation(
+    num_arms: int, num_sites: int, own: float, shared: float
 ) -> None:
-    losses = [0.77, *[0.7] * (num_arms - 1)]
-    found = (of["arms"][0]["against_best"] == "worse" for of in rankings(losses, 4, own, shared, 150))
-    assert rate(found, f"{num_arms} arms, noise {own} + {shared}: found") > least
+    verdicts = (
+        any(
+            row["against_best"] not in ("best", "tie")
+            or row["against_alone"] != "tie"
+            or row["improved_sites"]
+            or row["harmed_sites"]
+            for row in ranking["arms"]
+        )
+        for ranking in rankings([1.0] * num_arms, num_sites, own, shared, 1000)
+    )
+    assert rate(verdicts, f"{num_arms} arms, {num_sites} sites, noise {own} + {shared}: any verdict") < 0.05
+
+
+@pytest.mark.parametrize(
+    ("num_seeds", "noise", "least", "most"),
+    [
+        (3, 0.01, 0.95, 1),
+        (3, 0.02, 0.7, 1),
+        (3, 0.03, 0.35, 0.55),
+        (3, 0.04, 0.15, 0.35),
+        (6, 0.03, 0.9, 1),
+        (6, 0.04, 0.75, 1),
+    ],
+)
+def test_a_gap_of_ten_per_cent_takes_three_seeds_at_low_noise_and_six_at_higher(
+    num_seeds: int, noise: float, least: float, most: float
+) -> None:
+    """These are the rates in the manual. `noise` is that of an arm's mean loss."""
+    trials = rankings([0.77, 0.7, 0.7], 4, 0.0, noise, 300, num_seeds)
+    found = (of["arms"][0]["against_best"] == "worse" for of in trials)
+    assert least <= rate(found, f"{num_seeds} seeds, noise {noise}: found") <= most
 
 
 def test_harm_to_one_site_is_found_although_the_means_are_equal() -> None:

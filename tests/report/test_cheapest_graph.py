@@ -84,7 +84,7 @@ def test_the_busiest_site_decides_between_graphs_that_send_about_as_much() -> No
 def test_seeds_tell_a_small_steady_gap_from_a_large_one_that_is_chance() -> None:
     found = compared(
         runs("full", 3, (0.80, 8.0), (0.70, 7.0), (0.90, 9.0)),
-        runs("steady", 1, (0.81, 8.1), (0.71, 7.1), (0.911, 9.11)),
+        runs("steady", 1, (0.808, 8.08), (0.707, 7.07), (0.9095, 9.095)),
         runs("shaky", 2, (0.95, 9.5), (0.80, 8.0), (0.75, 7.5)),
     )
     assert against_best(found) == ["best", "worse", "tie"]
