@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.ranking import Row, as_good_as_best, rank_arms
+from p2pcodistill.report.ranking import Row, as_good_as_best, has_clear_gain, rank_arms
 from p2pcodistill.report.ranking_text import baseline_doubt, exclusion_lines, gain_in_percent, provisionally
 from p2pcodistill.report.verdict_text import sites_in_words
 
@@ -52,6 +52,11 @@ def graph_lines(ranking: Mapping[str, Any]) -> list[str]:
         ]
     best, cheapest = rows[ranking["best"]], rows[ranking["cheapest"]]
     choice = f"The recommended graph is {cheapest['arm']}, with a gain of {gain_in_percent(cheapest['gain_ratio'])}."
+    if not (helps := has_clear_gain(best)):
+        choice = (
+            "No graph was clearly better than the local-only baseline. If the sites collaborate all the same, "
+            f"the recommended graph is {cheapest['arm']} ({gain_in_percent(cheapest['gain_ratio'])})."
+        )
     if cheapest is not best:
         mean, most = (cheapest[key] / (best[key] or 1) for key in ("bytes_sent", "max_bytes_sent"))
         choice += (
@@ -65,6 +70,6 @@ def graph_lines(ranking: Mapping[str, Any]) -> list[str]:
         lines.append(
             f"With {cheapest['arm']}, {sites_in_words(harmed)} ended worse than the local-only baseline."
         )
-    if cheapest["against_alone"] != "better":
+    if cheapest["against_alone"] != "better" and (helps or cheapest["tie_reason_alone"]):
         lines.append(baseline_doubt(cheapest))
     return lines

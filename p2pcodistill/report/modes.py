@@ -19,7 +19,7 @@ def compare_modes(
     metric: str | None = None,
     is_complete: bool = True,
 ) -> dict[str, Any] | None:
-    """`rank_arms` for the arms that have entries in `ways`, with the `cheapest` mode: None if none has a gain."""
+    """`rank_arms` for the arms that have entries in `ways`, with the `cheapest` mode: None without a clear gain."""
     names = dict.fromkeys(entry["arm"] for entry in ways)
     ranking = rank_arms(arms, names, baseline, metric=metric, ways=ways, is_complete=is_complete)
     if ranking is None:
@@ -27,8 +27,7 @@ def compare_modes(
     for row in ranking["arms"]:
         ratios = [entry["time_ratio"] for entry in ways if entry["arm"] == row["arm"]]
         row["time_ratio"] = fmean(ratios) if all(ratios) else None
-    close = [*filter(has_gain, as_good_as_best(ranking))]
-    close = [*filter(has_clear_gain, close)] or close
+    close = [*filter(has_clear_gain, as_good_as_best(ranking))]
     if all(row["time_ratio"] for row in close):
         close.sort(key=lambda row: row["time_ratio"])
     else:
@@ -43,7 +42,11 @@ def mode_lines(ranking: Mapping[str, Any]) -> list[str]:
         return exclusion_lines(ranking)
     if ranking["cheapest"] is None:
         judged = " with a verdict" * any(row["sites_without_verdict"] for row in rows.values())
-        nothing = f"No training mode{judged} was better than the local-only baseline."
+        leader = rows[ranking["best"]]
+        nothing = f"No training mode{judged} was {'clearly ' * has_gain(leader)}better than the local-only baseline."
+        if has_gain(leader):
+            reason = leader["tie_reason_alone"] or "that may be chance"
+            nothing += f" {leader['arm']} leads with {gain_in_percent(leader['gain_ratio'])}: {reason}."
         return [provisionally(ranking, nothing), *exclusion_lines(ranking)]
     best, cheapest = rows[ranking["best"]], rows[ranking["cheapest"]]
     choice = f"The recommended mode is {cheapest['arm']}, with a gain of {gain_in_percent(cheapest['gain_ratio'])}."

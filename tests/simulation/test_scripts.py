@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +38,7 @@ from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.modes import compare_modes
+from p2pcodistill.report.modes import compare_modes, mode_lines
 from p2pcodistill.report.script_result import pass_on_late_warning, require_result
 from p2pcodistill.report.significance import verdict
 from p2pcodistill.report.verdict_text import verdict_lines
@@ -46,6 +47,7 @@ from p2pcodistill.simulation.files import NodeFiles, node_files, write_node_file
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.outcome import report
+from p2pcodistill.simulation.report.screen import more_seeds_line
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
@@ -578,7 +580,7 @@ def test_all_ways_are_tried_unless_one_is_chosen(arguments: str, expected: dict[
 @pytest.mark.parametrize(
     ("losses", "seeds", "named"),
     [
-        ((1, 0.982), "0", "averaged is not clearly better"),
+        ((1, 0.982), "0", "no training mode was clearly better"),
         ((1.2, 1.2), "0", "no training mode was better"),
         ((0.5, 0.495), "0", "recommended mode is codistilled"),
         ((1, 0.982), "012", "The recommended mode is averaged"),
@@ -588,8 +590,21 @@ def test_a_lead_that_may_be_chance_makes_no_best_way(
     losses: tuple[float, float], seeds: str, named: str
 ) -> None:
     output = reported(*losses, taught(1, last_version=90), "--seeds", *seeds)
-    assert named in output and ("not clearly" in output) == ("not clearly" in named)
+    assert named in output and ("At real sites" in output) == ("recommended" in named)
     assert ("Provisional" in output) == ("add seeds" in output) == (seeds == "0")
+
+
+def test_a_mode_that_leads_by_chance_is_not_recommended() -> None:
+    arms = [
+        replace(arm, seed=seed)
+        for seed, loss in enumerate((0.95, 1.02, 0.97))
+        for arm in compared(averaged=((loss, loss), None))[1]
+    ]
+    ranking = compare_modes(arms, "alone", against_alone(arms, "alone"))
+    assert ranking is not None and ranking["cheapest"] is None
+    assert mode_lines(ranking) == [Naming("No training mode was clearly better", "averaged leads", "chance")]
+    line = more_seeds_line(prepared("--seeds", *"012"), {"modes": ranking}, RUN)
+    assert line is not None and line.endswith("--seeds 0 1 2 3 4 5")
 
 
 def test_the_last_line_of_a_provisional_ranking_is_the_command_that_adds_seeds() -> None:

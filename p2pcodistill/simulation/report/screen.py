@@ -11,6 +11,7 @@ from rich.console import RenderableType
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.report.graphs import graph_lines
+from p2pcodistill.report.ranking import has_clear_gain, has_gain
 from p2pcodistill.report.ranking_text import ranking_table
 from p2pcodistill.report.significance import NUM_SEEDS, TOO_FEW_SEEDS
 from p2pcodistill.report.story import harmed_sites, story
@@ -68,9 +69,10 @@ def more_seeds_line(scenario: ScenarioConfig, summary: Summary, folder: Path) ->
     if max(row["num_seeds"] for row in rows) < len(seeds):  # the script ignores them, and has been warned
         return None
     winner = next(row for row in rows if row["arm"] == (ranking["cheapest"] or ranking["best"]))
+    may_help = has_gain(winner) and not (has_clear_gain(winner) or winner["tie_reason_alone"])
     if ranking["is_provisional"]:
         purpose, num_new = "To confirm this provisional result", max(1, NUM_SEEDS - len(seeds))
-    elif TOO_FEW_SEEDS in (winner["tie_reason_alone"], *(row["tie_reason"] for row in rows)):
+    elif may_help or TOO_FEW_SEEDS in (winner["tie_reason_alone"], *(row["tie_reason"] for row in rows)):
         purpose, num_new = "To break the tie", len(seeds)
     else:
         return None
