@@ -166,7 +166,7 @@ class ForkTime:
     def _take_turn(self, pause_s: float | None) -> None:
         sent, self._sent, self._num_looks = self._sent, [], 0
         num_steps = 0 if self._codistiller is None else self._codistiller.num_steps
-        gpu_bytes = torch.cuda.memory_reserved() if torch.cuda.is_initialized() else 0
+        gpu_bytes = torch.cuda.memory_reserved() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
         send(self._connection, Turn(sent, self._now_s, pause_s, num_steps, gpu_bytes))
         self._resumption = receive_resumption(self._connection)
         self._heartbeat_s = time.monotonic() + _HEARTBEAT_INTERVAL_S
