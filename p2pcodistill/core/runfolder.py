@@ -314,7 +314,8 @@ class RunFolder(RunPaths):
             raise RunFolderError(f"cannot use the run folder {path}: {error.strerror}") from None
 
     def _clear_start(self, description: Mapping[str, Any]) -> None:
-        """The store only has what other sites have sent, which stays of use to the same site in the same run."""
+        """Set aside the files of the earlier start. The store is kept if the site and the run are the same: it only has
+        what other sites have sent, which is still of use."""
         left = [path for pattern in _OF_A_START for path in self.path.glob(pattern) if path != self.aside]
         store = [] if _is_same_site(_recorded(self.path), description) else [self.store]
         if (folder := self.set_aside(*left, *store)) and left:  # at once, since this start may fail, too

@@ -119,7 +119,8 @@ class Schema:
     def check(self, theirs: Schema, *, is_header: bool = False) -> None:
         """Raise SchemaMismatchError unless `theirs` is the same, naming the first tensor that differs.
 
-        If it `is_header`, its tag is not known yet, so frozen weights have to be checked again once it is.
+        With `is_header`, `theirs` comes from a frame's header, which lacks the `base_tag`. The frozen weights then have
+        to be checked again once that tag is known.
         """
         tags = (self.base_tag, theirs.base_tag) if self.base_tag and theirs.base_tag else None
         if (is_header and self.base_tag) or (tags and BaseTag.has_base_of(*tags)):
@@ -318,7 +319,7 @@ def inherits(kind: type, methods: Iterable[str]) -> bool:
 
 
 def all_inherit(modules: Collection[nn.Module], methods: Collection[str]) -> bool:
-    """Whether neither these `modules` have, nor their classes."""
+    """Whether none of these `methods` of `nn.Module` is overridden, either on the `modules` or by their classes."""
     return all(inherits(kind, methods) for kind in {*map(type, modules)}) and all(
         vars(module).keys().isdisjoint(methods) for module in modules
     )
@@ -463,7 +464,8 @@ def read_state(state: Mapping[str, Any], modules: ModuleIndex, step: int) -> Sna
 
 
 def _sharing(tensors: Mapping[str, Tensor]) -> list[list[str]]:
-    """The names of those that have one `identity`. Most can be distinguished from all others by their address alone."""
+    """The groups of names whose tensors are tied, that is, have the same `identity`. Most tensors can be distinguished
+    from all others by their address alone."""
     addresses = [tensor.data_ptr() if type(tensor) is Tensor else 0 for tensor in tensors.values()]
     counts, places = Counter(addresses), dict[Identity, list[str]]()
     for name, address in zip(tensors, addresses, strict=True) if len(counts) < len(addresses) else ():
@@ -473,7 +475,7 @@ def _sharing(tensors: Mapping[str, Tensor]) -> list[list[str]]:
 
 
 def _plain_views(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Its values, detached. Raises like `_require_plain`, whose tests the usual tensor passes at a glance."""
+    """The detached values of `state`. Raises like `_require_plain`, which is only called for unusual tensors."""
     views = {}
     for name, value in state.items():
         view = value.detach() if type(value) in _USUAL_TYPES else None

@@ -136,7 +136,7 @@ class CoreCodistiller:
 
     @property
     def distils(self) -> bool:
-        """Whether the site's file has this student learn from the predictions of its teachers."""
+        """Whether the site's configuration makes this student learn from the predictions of its teachers."""
         return self._collaboration.distils
 
     @property

@@ -36,9 +36,9 @@ class ExchangeInbox(NamedTuple):
 
     `announced` is the newest version that each teacher is known to have. It may be newer than the offered one, and still
     be downloading. `known_ages_s` has the seconds since versions were announced, if that was before this launch.
-    `trusted_from` lists teachers whose key was revoked: versions before this one are no longer used. `finished` teachers
-    will announce nothing more. If the node `has_recovered` this site's own lost checkpoints from its peers, it publishes
-    nothing more of this launch. `run_finished` is set if the site has finished this run before.
+    `trusted_from` has, for each teacher whose key was revoked, the oldest version that may still be used. `finished`
+    teachers will announce nothing more. If the node `has_recovered` this site's own lost checkpoints from its peers, it
+    publishes nothing more of this launch. `run_finished` is set if the site has finished this run before.
     """
 
     offers: Mapping[str, CheckpointOffer] = MappingProxyType({})
@@ -109,11 +109,12 @@ class PacedExchange(Protocol):
         """Rank 0: send a few bytes to the students, ahead of any frames. Never blocks."""
 
     def allow_frames(self, duration_s: float, min_bytes: int) -> None:
-        """Rank 0: a delta frame is only quantised more coarsely if its transfer would take longer than this, and it has
-        more than `min_bytes`."""
+        """Rank 0: a delta frame is only quantised more coarsely if its transfer would take longer than `duration_s`, and
+        it has more than `min_bytes`."""
 
     def links(self) -> LinkStatus:
-        """Rank 0, once it has called `send_progress_report`, if only with no bytes."""
+        """Rank 0: the transfers in progress. They are only known after a call of `send_progress_report`, even an empty
+        one."""
 
 
 @runtime_checkable
@@ -139,7 +140,7 @@ class AttemptExchange(Protocol):
         """Rank 0: report `EarlierTrainingAhead` once, as soon as a teacher is known to hold the site's earlier training."""
 
     def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
-        """Rank 0, before anything is published: training is under way. The first call counts."""
+        """Rank 0, before anything is published: training is under way. Only the first call has an effect."""
 
 
 @runtime_checkable
@@ -158,7 +159,7 @@ class InitialWeightsExchange(Protocol):
     """Where rank 0 keeps them; None: in memory."""
 
     def hold_start(self, start: InitialKeyframe | None) -> None:
-        """Rank 0: the teachers' initial weights are compared with these. The first call counts."""
+        """Rank 0: the teachers' initial weights are compared with these. Only the first call has an effect."""
 
     def begin_with(self, start: InitialKeyframe, run_steps: float, *, is_awaited: bool) -> None:
         """Rank 0, before anything is published: the first checkpoint is sent as a difference from `start`. If it
@@ -198,7 +199,7 @@ class MemberExchange(Exchange, Protocol):
 
     def last_sent(self) -> Reference | None:
         """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
-        been offered; the next one moves the result in place."""
+        been offered; the next snapshot updates the result in place."""
 
     def publish(self, checkpoint: Snapshot | Series[Any], /) -> object:
         """Rank 0: also takes a checkpoint with many fragments."""

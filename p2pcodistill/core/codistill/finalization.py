@@ -5,8 +5,9 @@
     test     evaluate it, and report the metrics to the node
     finish   the node records that the result is final
 
-A stop request ends all waiting and testing. If the run counts as trained by then (see `run_state`), its model is still
-written. Trained weights that do not become the result are saved under another name.
+This sequence is the *ending*, and the *kept model* is the site's final model. A stop request ends all waiting and
+testing. If the run counts as trained by then (see `run_state`), its model is still written. Trained weights that do not
+become the result are saved under another name.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ class FinalModelHandler:
         return False
 
     def save_after_error(self, step: int, error: str) -> None:
-        """Without any collective: save such updates, since an exception of the type `error` keeps them from the result."""
+        """Without any collective: save the updates that are in no file, since an exception of the type `error` keeps
+        them out of the result."""
 
     def save_after_stop(self, step: int, *, is_checkpointed: bool) -> None:
         """On every rank: the same for a stop, unless rank 0 has taken a training checkpoint since the last update."""
@@ -167,13 +169,13 @@ class Finalizer:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the ending is through, and no stop has come before. No later error changes that."""
+        """Whether the ending has completed without an earlier stop request. No later error changes that."""
         return self._state is RunState.FINISHED
 
     @property
     def is_over(self) -> bool:
-        """Whether the run needs no other start: it was not stopped, or only when it had nothing left but to wait for a
-        mean."""
+        """Whether the run needs no restart: it was not stopped, or only when nothing was left but to wait for a final
+        average."""
         owes = self._conclusion.needs_others or (self._combiners and self._collaboration.endings)
         return not self._collaboration.stop_requested or (self._concluded_step is not None and not owes)
 
@@ -340,7 +342,7 @@ class Finalizer:
         return self.validation_loss if choice == "validate" else evaluate
 
     def checked(self, evaluate: Evaluate) -> Evaluate:
-        """`evaluate`, or `unmeasured` in place of a score."""
+        """`evaluate`, or `unmeasured` if it returns a metric for which higher is better."""
         return (
             unmeasured if evaluate is unmeasured else self._judge.directions.checked(evaluate) or unmeasured
         )
@@ -409,7 +411,7 @@ class Finalizer:
 
     def record_by(self, evaluate: Evaluate, step: int) -> None:
         """The weights have changed: record what `evaluate` gives them, or else `validate`, unless a trainer is about to.
-        A failure only costs the figure. In a sharded model, it would end the job, so no new function is tried there."""
+        A failure only loses that metric. In a sharded model, it would end the job, so no new function is tried there."""
         judge, is_given = self._judge, evaluate is not unmeasured
         may_try = not (judge.bank.student.is_sharded and (self._collaboration.endings or not is_given))
         if may_try and (is_given or judge.is_scripts) and not self._has_trainer:

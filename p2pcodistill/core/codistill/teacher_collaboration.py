@@ -216,7 +216,8 @@ class TeacherCollaboration(Collaboration):
             self.rounds.held_out_loss = loss
 
     def note_stall(self) -> None:
-        """At the next round, that ends a default burn-in, and the teachers' wait after it."""
+        """Note that the logged validation loss has risen. At the ranks' next consensus round, that ends a default
+        burn-in, and the further delay before teachers are used."""
         clock, step = self.run_clock, self._step
         self.rounds.has_stalled |= step < clock.burn_in_steps(step) or clock.teachers_wait(step)
 
@@ -328,7 +329,8 @@ class TeacherCollaboration(Collaboration):
                 self._note_withdrawals(self._publisher, step, is_last=is_last)
 
     def _is_too_soon(self, publisher: CheckpointPublisher, step: int) -> bool:
-        """The clock is not notified of what `publish_last` has sent, since rank 0 may be the only one to call that."""
+        """Whether fewer than `min_interval_steps` have passed since the last published checkpoint. The clock is not
+        notified of what `publish_last` has sent, since rank 0 may be the only one to call that."""
         return (
             publisher.last_step is not None and step < publisher.last_step + self._config.min_interval_steps
         )
@@ -363,7 +365,11 @@ class TeacherCollaboration(Collaboration):
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
 
     def _offer_start(self, step: int, *, is_declined: bool = False) -> None:
-        """Without early exchanges, a few coarse frames could be most of the run's, so only the first may be one."""
+        """Let the first checkpoint be sent as a difference from the initial weights, if the configuration allows that.
+
+        Without early exchanges, a few coarsely quantised frames could be most of the run's frames, so only the first may
+        be coarse.
+        """
         if self._config.shares_start:
             run_steps = self.run_clock.length(step) if self._config.exchanges_early else 0
             self._kept_start.before_publishing(
@@ -371,7 +377,8 @@ class TeacherCollaboration(Collaboration):
             )
 
     def _may_publish(self, step: int) -> bool:
-        """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""
+        """Whether no strategy's `before_publish` returns False; None does not decline. Every strategy is called, even
+        after one has declined."""
         answers = [strategy.before_publish(step) for strategy in self._strategies]
         return not any(answer is False for answer in answers)
 
@@ -467,8 +474,8 @@ class TeacherCollaboration(Collaboration):
         return time.perf_counter() - start_s
 
     def _keeps_to_itself(self, publisher: CheckpointPublisher, step: int) -> bool:
-        """Whether a site that is stopped after `step` updates sends nothing more. It may resume, so that is not its last
-        checkpoint."""
+        """Whether a site that is stopped after `step` updates sends nothing more. It may resume later, so the limits on
+        ordinary checkpoints still apply."""
         clock, has_too_few = self.run_clock, self._has_too_few_updates(step)
         if self._bank.student.is_sharded:
             has_too_few = self._ranks.broadcast_object(has_too_few)
@@ -561,8 +568,8 @@ class TeacherCollaboration(Collaboration):
 def _deal_fragments(
     exchange: Exchange, bank: TeacherBank, ranks: Ranks, *, has_students: bool
 ) -> tuple[TeacherLayout | None, RankRpc]:
-    """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if its owners
-    publish it in fragments, and the way to the owners."""
+    """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if it is
+    published in fragments, and the `RankRpc` for calls to the ranks that own fragments."""
     if not isinstance(exchange, SeriesExchange):
         return None, RankRpc()
     num_ranks = ranks.world_size

@@ -58,8 +58,8 @@ class Hello(Message):
 class Terms(Message):
     """The second half of a hello: which versions of the protocol the sender speaks, and which model it trains.
 
-    A node states one version, and accepts a range that has it. `model_digest` (16 bytes) stands for the settings that
-    decide the model; all zero: not known, as with a script of the user's own.
+    A node sends a single version, and accepts any range that includes it. `model_digest` (16 bytes) stands for the
+    settings that decide the model; all zero: not known, as with a script of the user's own.
     """
 
     oldest_version: int = PROTOCOL_VERSION
@@ -185,9 +185,10 @@ class Unfollow(Message):
 class Route(Message):
     """How the sender gets the frames of `origin`; see `fetching.detour`. It is valid for the session.
 
-    If the origin `is_slow` for the sender, another student of it is to announce at once all that arrives there. The
-    origin only gets this message while others help. The sender `passes_on` if it has a session with the origin, and
-    others may wait for it.
+    `is_slow` means that the sender's downloads from the origin are slow. A receiver that also downloads from the origin
+    should then announce everything as soon as it arrives. The origin itself only gets this message while other peers are
+    helping the sender. `passes_on` means that the sender has a session with the origin and forwards its frames, so
+    others may wait for them.
     """
 
     origin: str

@@ -379,8 +379,8 @@ class Sessions:
         return [action for _ in times for action in self.count_refusal(peer, reason, now_s)]
 
     def blame_for_chain(self, origin: str, now_s: float) -> list[Action]:
-        """A chain that `origin` signed could not be applied. If its replacements cannot be applied either, that is no
-        accident. Each one cost a whole download, so they are too rare to be counted one by one like other refusals."""
+        """Count a chain of frames, signed by `origin`, that could not be applied, and quarantine `origin` after several
+        in a row. Each one costs a whole download, so they are too rare to reach the limit for other refusals."""
         record = self._records[origin]
         record.num_broken = record.num_broken + 1 if now_s - record.broken_s <= BROKEN_MEMORY_S else 1
         record.broken_s = now_s

@@ -189,7 +189,7 @@ class StopRequested:
 class TeachersFinished:
     """node -> rank: these `teachers`, and no others, have finished; their last versions have been sent before.
 
-    It is repeated while there are any, so the welcome need not have it.
+    It is repeated while there are any, so `Welcome` need not include them.
     """
 
     teachers: tuple[str, ...]
@@ -227,8 +227,8 @@ class CopyWanted:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointWanted:
-    """rank -> node, repeated while it holds: logs have gaps, so the ranks need a checkpoint that reaches as far as this
-    encoded `log.LogCoverage`."""
+    """rank -> node, repeated while the need lasts: logs have gaps, so the ranks need a checkpoint that reaches as far as
+    this encoded `log.LogCoverage`."""
 
     index: bytes
 
@@ -243,7 +243,8 @@ class PaceTold:
 
 @dataclass(frozen=True, slots=True)
 class LinksKnown:
-    """node -> rank, at each change and each tick: see `gossip.pacing.Pacing`."""
+    """node -> rank, at each change and each tick: the neighbours' progress reports, and the transfers that are still in
+    progress. See `gossip.pacing.Pacing`."""
 
     paces: dict[str, bytes]
     students: tuple[str, ...]

@@ -250,7 +250,7 @@ class FrameReceiver:
             self._start.set_result(start)
 
     def write_local_init(self, wanted: StartWanted) -> None:
-        """Answer once, as soon as the site's own start is settled."""
+        """Answer the node's request once, as soon as the site's own initial weights are settled."""
         if self._starts_wanted.get(wanted.origin) != wanted:
             self._starts_wanted[wanted.origin] = wanted
             self._start.add_done_callback(lambda _: self._thread.put(lambda: self._write_guess(wanted)))

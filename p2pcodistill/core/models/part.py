@@ -108,7 +108,7 @@ class ModelPart:
     def of(
         cls, model: nn.Module | ModelPart, published: Published = "all", patterns: Sequence[str] = ()
     ) -> ModelPart:
-        """The part of `model` that travels, if `patterns` name its local tensors. Raises ConfigError if that is nothing."""
+        """The exchanged part of `model`, whose local tensors match `patterns`. Raises ConfigError if it is empty."""
         if isinstance(model, ModelPart):
             return model
         module = unwrap(model)
@@ -141,7 +141,8 @@ class ModelPart:
         return part
 
     def of_teacher(self, model: nn.Module | ModelPart, published: Published) -> ModelPart:
-        """What travels of a teacher with another architecture. It takes this site's local tensors where they fit."""
+        """The exchanged part of a teacher with another architecture. Its tensors are local where they have the name and
+        shape of one of this site's local tensors."""
         if isinstance(model, ModelPart) or not self.local:
             return ModelPart.of(model, published)
         own = {name: tensor.shape for name, tensor in own_tensors(self.module) if name in self.local}
@@ -215,18 +216,20 @@ class ModelPart:
                 found.is_open, found.modules, found.snapshot = False, None, None
 
     def state(self, *, keep_vars: bool = False) -> dict[str, Any]:
-        """The tensors that travel, by name: the module's own, as they are now. Of sharded ones, this rank's parts.
+        """The exchanged tensors, by name: the module's own, as they are now. Of sharded ones, this rank's parts.
 
         With `keep_vars`, other parameters are not detached, so they follow the module to another device or dtype.
         """
         return {name: to_local(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
 
     def tensors(self) -> dict[str, Tensor]:
-        """Like `state` with `keep_vars`, but DTensors stay such. Not between the two passes of a sharded module."""
+        """Like `state` with `keep_vars`, but DTensors remain DTensors. Do not call it between the forward and backward
+        pass of a sharded module."""
         return self._state(keep_vars=True)
 
     def parameters(self) -> dict[str, Tensor]:
-        """All parameters of the module, as its optimizer knows them. Not between the two passes of a sharded module."""
+        """All parameters of the module, as its optimizer knows them. Do not call it between the forward and backward
+        pass of a sharded module."""
         return self._modules().parameters()
 
     def integers(self) -> dict[str, Tensor]:
@@ -246,7 +249,8 @@ class ModelPart:
             yield name, tensor if name in but else local_shard_like(tensor, own.get(name))
 
     def cuts(self) -> dict[str, Cut]:
-        """Where this rank's shards lie in those large tensors of a checkpoint of which it needs no more."""
+        """The slices of this rank's shards, for the large tensors of a checkpoint of which it only has to decode its
+        shard."""
         tensors = self.read().tensors if self.is_sharded else {}
         cuts = {name: shard_slices(tensor) for name, tensor in tensors.items() if can_decode_shard(tensor)}
         return {name: cut for name, cut in cuts.items() if cut is not None}

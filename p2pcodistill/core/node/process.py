@@ -8,8 +8,8 @@ The node imports no feature. It is given `NodeFeatures`, most of which are servi
 If the members of the run change, the node shuts down in the same orderly way, and its `successor` takes over in the same
 process. So everything that depends on the members is computed in one place, at the start.
 
-No input from a peer can stop the node: it is refused. Any other failure ends the node, once its workers have stopped in
-order.
+No input from a peer can stop the node: it is refused. Any other failure ends the node, after an orderly stop of its
+workers.
 """
 
 from __future__ import annotations
@@ -214,8 +214,8 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
         )
 
     def _recall_finish(self, role: Role) -> None:
-        """Let the store remember an end that the log shows, since the next launch hides it there. Up to 0.6.0, stores did
-        not know of the end at all."""
+        """If the event log shows that the run has finished, record that in the store, because the next launch hides it
+        in the log. Up to 0.6.0, stores did not record it at all."""
         state, name = self.state, role.name
         has_taken_part = leaves_weights(role, has_published=bool(self._store.frames(name)))
         if shows_finish(state) and has_taken_part:
@@ -373,7 +373,8 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        """The node cannot go on. While its workers run, the first `error` waits for them."""
+        """Raise `error`, which ends the node. If its workers are running, request their stop instead, and keep the first
+        error until they have stopped."""
         if not self._runs_workers:
             raise error
         if (stop := self._stop).failure is None:
@@ -473,7 +474,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
                 await _until(self._stop.requested, service.stay(self))
 
     async def _deliver(self) -> None:
-        """Stay until the peers have what they need of the services."""
+        """Keep serving the peers until each service has delivered its data to them."""
         delivered = functools.partial(self._site.uploads.delivered, self._config.name)
         for service in self._services:
             if not service.is_delivered():

@@ -260,8 +260,8 @@ class SiteRuntime:
         return wait_s
 
     async def begin_launch(self) -> None:
-        """Prepare for new ranks. They may repeat steps after a checkpoint: their versions must still be newer than those of
-        the last launch."""
+        """Prepare for newly launched ranks by raising the site's incarnation. They may resume from a training checkpoint
+        and repeat steps, but their versions must still be newer than those of the last launch."""
         async with self._lock:
             incarnation = self._store.incarnation + 1
             await self.world.aside(self._store.record.save_incarnation, incarnation)
@@ -296,8 +296,8 @@ class SiteRuntime:
                 await self.feed_locked(gossip.ChainDecodeFailed(broken.origin))
 
     async def pass_to_services(self, message: RankMessage) -> None:
-        """Pass a message of rank 0 to the services, or its progress report to gossip. If none handles it, nothing of it
-        leaves the site."""
+        """Pass a message of rank 0 to the services, or its progress report to gossip. A message that no service handles
+        does not leave the site."""
         if isinstance(message, PaceTold):
             await self.feed(gossip.PaceChanged(message.data))
             return
@@ -365,7 +365,8 @@ class SiteRuntime:
             await self._prune(self.world.clock())
 
     async def offer_checkpoint(self, origin: str = CHECKPOINT) -> None:
-        """Renew the offers to the ranks after the logs' checkpoint was replaced or dropped. The caller holds the lock."""
+        """Notify the ranks anew of the frames that they can read, after the checkpoint that compacts the logs of sparse
+        updates was replaced or dropped. The caller holds the lock."""
         self.offers.withdraw(origin)
         for offer in (*self.offers.renew_logs(), self.offers.extend(origin)):
             if offer is not None:

@@ -39,7 +39,8 @@ from p2pcodistill.errors import ConfigError
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
-    """`inputs` with only the first examples of all tensors that have `of` examples. Raises ConfigError if none has."""
+    """`inputs`, with every tensor whose batch size is `of` cut to its first `num_taken` examples. Raises ConfigError if
+    no tensor has that batch size."""
     num_cut = 0
 
     def take(tensor: Tensor) -> Tensor:
@@ -140,7 +141,8 @@ class Distillation(TeachingStrategy):
         """A check uses this tracker to determine the `change`."""
 
     def _burn_in_steps(self, step: int) -> int:
-        """Distillation from a teacher that is clearly better may begin before the site itself publishes."""
+        """The number of steps before distillation begins. With a clearly better teacher, that may be before the site
+        itself publishes."""
         if self.fit is None or self.fit.student.first_step is None:
             return self._planned_burn_in(step)
         return min(self.fit.student.first_step, self._planned_burn_in(step))
@@ -220,7 +222,7 @@ class Distillation(TeachingStrategy):
     def _weigh(self, eligible: Mapping[str, float]) -> tuple[dict[str, float], float]:
         """The active teachers' shares of the target, which add up to 1, and the factor that the fit gives their loss.
 
-        A fitted weight is lowered as far as the schedule and its age make a teacher count less than another.
+        Each fitted weight is multiplied by the teacher's weight by schedule and age, relative to the largest of those.
         """
         fitted = self._fitted(eligible)
         gated = self._gate.gated
@@ -257,7 +259,7 @@ class Distillation(TeachingStrategy):
         return weight * factor * psi if meeting is None else meeting.watch(weight * factor * psi)
 
     def _meeting(self, batch: Batch) -> GradientJunction | None:
-        """Where the term's gradient is rescaled; None for a term whose gradient is left unchanged."""
+        """The point in the autograd graph at which the distillation gradient is rescaled; None if it is left unchanged."""
         if self.fit is None or self.own_loss is not None:
             return None
         return self._balance.meeting(self._gate.outputs, batch.logits, self._labels(batch))

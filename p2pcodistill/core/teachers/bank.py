@@ -51,9 +51,9 @@ class TeacherBank:
 
     `precision` is how the teachers' weights are stored; `float32` means in the student's own dtypes. With `halves`, the
     bank may keep their matrices in half precision (see `should_use_half_precision`). `models` has an instance for each
-    teacher whose architecture differs from the student's. With `on_host`, the checkpoints of the remaining teachers stay
-    in host memory at first. `tries_means` adds one more unallocated copy of the student, in which averaged weights are
-    evaluated before they are accepted.
+    teacher whose architecture differs from the student's. With `on_host`, the checkpoints of the teachers with the
+    student's architecture stay in host memory at first. `tries_means` adds one more unallocated copy of the student, in
+    which averaged weights are evaluated before they are accepted.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class TeacherBank:
             lent.renew()
 
     def rest(self) -> None:
-        """Before each update: return the teachers that have been upcast to half precision, which frees memory."""
+        """Before each update: cast the upcast teachers back to half precision, which frees memory."""
         for teacher in self.teachers.values():
             if teacher.is_wide:
                 teacher.rest()

@@ -160,8 +160,8 @@ class Gate:
         return frozenset(teacher for teacher, rest_rounds in self._gated.items() if rest_rounds == 0)
 
     def accept(self, teachers: Collection[str]) -> None:
-        """The present versions of these teachers, and no others, have earned a weight by a loss that the gate cannot
-        compare. Whatever they have on the next batches becomes their `accepted_losses`."""
+        """Note that the present versions of these teachers, and no others, have been given a distillation weight by a
+        loss that the gate cannot compare. Their losses on the next batches become their `accepted_losses`."""
         self.accepted_losses = {name: loss for name, loss in self.accepted_losses.items() if name in teachers}
         if not self._is_strict:
             self._accepted = set(teachers)
@@ -274,7 +274,8 @@ class Gate:
         return watched
 
     def _floored(self, student_loss: Tensor, teacher: str, unit: Tensor | None) -> Tensor:
-        """What this teacher is measured against: see `held_out_loss`. Losses have been divided by `unit`, if any."""
+        """The student's loss, raised to the lower bound that applies when this teacher is compared with it (see
+        `held_out_loss`). Losses have been divided by `unit`, if any."""
         least = -math.inf if self.held_out_loss is None else self.held_out_loss
         most = math.inf
         if teacher in self.outdated:

@@ -196,7 +196,8 @@ class Dialler:
     async def keep_splicing(self, context: zmq.asyncio.Context, peer: str, circuits: Circuits) -> None:
         """Keep a channel to `peer` through one of the relays, for as long as there is no direct one.
 
-        Only the side that picks does so. Whatever it has not dialled itself is then known to be direct.
+        Only the side with the lower key, which picks the session's channel, dials through relays. So it knows that every
+        incoming connection is direct.
         """
         timing, channels = self._timing, self._lanes.peers[peer]
         backoff = Backoff(timing.splice_after_s, timing.max_redial_s, self._rng)

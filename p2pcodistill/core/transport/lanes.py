@@ -90,7 +90,8 @@ class Lanes:
         run: str = "",
         relays: Collection[str] = (),
     ) -> None:
-        """What circuits carry counts as traffic with the member at their other end, and not with the `relays`."""
+        """A *circuit* is an encrypted connection with another member through a relay. Its bytes count as traffic with
+        that member, and not with the `relays`."""
         self._relays = relays
         self.cell_handler: CellHandler | None = None
         self.max_streams = MAX_STREAMS
@@ -433,8 +434,9 @@ class Lanes:
         self.put(channel, Lane.CONTROL, wire.encode_streams(self.max_streams, channel.streams.num_wanted))
 
     def offer_cells(self, peer: str) -> None:
-        """Notify `peer` that this side takes its cells. A process that only checks the links does not splice, and a member
-        has circuits only through the relays of its own file."""
+        """Notify `peer` that this side accepts its *cells*, the messages of connections through a relay. Not every side
+        does: a process that only checks the links is no relay, and a member only uses the relays in its own
+        configuration."""
         if (channel := self.peers[peer].in_use) is not None:
             self.put(channel, Lane.CONTROL, wire.OFFER)
 

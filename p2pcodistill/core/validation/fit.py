@@ -174,16 +174,16 @@ class TeacherWeightFit:
     # --- by the site's validation ----------------------------------------------------------------------------------------
 
     def _try_mixing(self, teachers: Collection[str]) -> None:
-        """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in.
-        And what only takes time once, such as an import or the tuning of kernels, should not count as the cost of a fit."""
+        """Evaluate one mixture as a dry run. Errors and a lack of memory then show now, and not after burn-in. And
+        one-time costs, such as an import or the tuning of kernels, do not count as the cost of a fit."""
         with self._judge.asking(None), contextlib.suppress(UnusableError):
             loss_of = self._mixtures(teachers, is_trial=True).loss_of
             most = max(([name for name in table if name in teachers] for table in self._tables), key=len)
             loss_of(dict.fromkeys(most, 1.0))
 
     def _extra_share(self, step: int, *, is_outdated: bool) -> float:
-        """Of the budget's extra passes, what may be gone by now. A teacher often only helps once the student overfits, so
-        they have to last. More go to the start, where the models change fastest."""
+        """The fraction of the budget of extra validation passes that may be spent by now. A teacher often only helps
+        once the student overfits, so the budget has to last. More is spent early, when the models change fastest."""
         if not (is_outdated or step > GROWTH * self._schedule.fit_step):
             return 0.0
         return min(1.0, math.sqrt(self._clock.progress(step))) if self._clock.knows_length(step) else 1.0
@@ -194,7 +194,8 @@ class TeacherWeightFit:
         return self._judge.time.allows("fit", extra_share=min(1.0, share))
 
     def _are_waiting_due(self, step: int, teachers: Mapping[str, int]) -> bool:
-        """Whether to see if one of the `teachers` leads by now."""
+        """Whether it is time to check if one of these `teachers`, which are not distilled from yet, now beats the
+        student."""
         return (
             self._judge.can_mix
             and self._schedule.is_outdated(step, teachers, _WAITING_GROWTH)
@@ -330,7 +331,8 @@ class TeacherWeightFit:
             )
 
     def _guessing(self, predictions: CachedPredictions, teachers: Collection[str]) -> set[str]:
-        """The teachers that are no better than that, and would only win because the student's loss cannot be trusted."""
+        """The teachers that are hardly better than uniform guessing. They would only get a weight because the student's
+        loss cannot be trusted."""
         num_classes = self._ranks.min_max(self._num_classes or 0)[1]
         if not num_classes or not predictions.has_default_loss():
             return set()

@@ -180,7 +180,8 @@ class Validator:
             shown.at_once = sorted(self._due), self.new_predictions(last.kept or [batch])
 
     def check_forward(self, inputs: Any) -> None:
-        """On every rank, with the first training batch: see whether `forward` does what a function's mixtures lack."""
+        """On every rank, with the first training batch: check whether the script's `forward` post-processes the model's
+        outputs. Mixtures that are evaluated by the script's validation function would lack that processing."""
         if self.is_scripts and self.forward is not forward_stateless and self.gate.outputs.kind != "none":
             with same_random_numbers(self.bank.device):
                 found = [
@@ -200,7 +201,8 @@ class Validator:
         self.directions.after_update(step, may_agree=may_agree)
 
     def _agree_on_batches(self) -> None:
-        """The newest validation counts, with the worst finding of any rank."""
+        """Agree among the ranks on the step of the newest validation batches, and on the worst result that any rank got
+        from replaying them."""
         shown = self.shown
         shown.end_check()
         self.shown_step, found = divmod(
@@ -281,8 +283,8 @@ class Validator:
 
     @contextlib.contextmanager
     def asking(self, purpose: Purpose | None) -> Iterator[None]:
-        """The context for `loss`, without gradients, for which the `purpose` pays. Within it, all candidates are judged on
-        the same rows."""
+        """The context for `loss`, without gradients. Its time is charged to `purpose`. Within it, all candidates are
+        evaluated on the same examples."""
         self.is_asking = True
         try:
             with self.time.spending(purpose), torch.no_grad():
@@ -499,7 +501,8 @@ class Validator:
     # --- batches ---------------------------------------------------------------------------------------------------------
 
     def new_predictions(self, like: Sequence[Batch | CachedBatch] = ()) -> CachedPredictions:
-        """An empty collection, which goes by the site's loss. It allows for a label shift in batches `like` these."""
+        """An empty collection of predictions, which evaluates them with the site's loss. It corrects for the label shift
+        of batches `like` these."""
         criterion = self.gate.criterion if self._trusts_criterion else None
         shift_C = self.classes.correction(each.targets for each in like) if like else None
         return CachedPredictions(self.gate.outputs, criterion, self.ranks, shift_C)

@@ -3,6 +3,10 @@
 `rounds` decides when a member exchanges. A site that joins late, reconnects or has been suspended waits for the others'
 newest contributions, and continues from there. The run ends at all sites when the tokens of all members add up to the
 budget.
+
+Members train *apart* while they receive nothing from each other. A member's *backlog* is the contributions that it has
+made meanwhile. If too many have been missed, the global model has *forked*. A member *sits out*, or pauses, while its
+link is too slow.
 """
 
 from __future__ import annotations
@@ -110,8 +114,9 @@ class ElasticSyncPolicy(SyncPolicy):
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self._num_turns
 
     def defers(self, offer: CheckpointOffer, metadata: ContributionMetadata) -> bool:
-        """The backlog of a member that has trained apart counts all at once, unless it stops coming.
-        Only its end shows whether it has forked."""
+        """Whether a contribution that has arrived is not applied yet. The backlog of a member that has trained apart is
+        applied all at once, because only its end shows whether the member has forked. If it stops arriving, it is no
+        longer deferred."""
         member = self._member
         name = offer.teacher
         if not self._may_have_forked(name, metadata):
@@ -123,7 +128,8 @@ class ElasticSyncPolicy(SyncPolicy):
         return is_outdated or self._may_be_trickling(name, metadata)
 
     def _may_be_trickling(self, name: str, metadata: ContributionMetadata) -> bool:
-        """A member that passes a backlog on only announces what it has so far. Each part would pass for late steps."""
+        """Whether this contribution may be only the first part of a backlog. A member that forwards a backlog only
+        announces what it has received so far, so each part would be mistaken for a few late steps."""
         member = self._member
         own = member.own.metadata
         if (
@@ -137,8 +143,8 @@ class ElasticSyncPolicy(SyncPolicy):
         return 0 < num_new <= member.sides.max_late and _lacks(metadata, member.roster.site, own)
 
     def _may_have_forked(self, name: str, metadata: ContributionMetadata) -> bool:
-        """From this site, or from a third member. A site that trained on two such backlogs as they trickle in would never
-        be far from either, and so would add up both sides."""
+        """Whether the member `name` may have forked from this site, or from a third member. A site that applied two such
+        backlogs piece by piece would never be far from either, and so would add up both sides of the fork."""
         member = self._member
         num_unheard = member.own.metadata.num_exchanges - seen_version_number(metadata, member.roster.site)
         if member.own.metadata.apart_from(name).num_open and num_unheard > member.sides.max_late:
@@ -161,8 +167,9 @@ class ElasticSyncPolicy(SyncPolicy):
         return self._rounds.late if turn in self._last_turns else []
 
     def is_present(self, name: str) -> bool:
-        """A member that was away is not back before its frames are. They may hold intervals that it has trained behind a cut
-        link, for which this site can only scale back while their time apart lasts."""
+        """Whether the member `name` is taking part now. One that was away only counts once its frames have arrived. They
+        may hold intervals that it has trained while disconnected, for which this site can only scale back while the two
+        still count as apart."""
         rounds = self._rounds
         if name not in self._member.trusted or name in self._member.deferred or not rounds.is_present(name):
             return False
@@ -184,7 +191,7 @@ class ElasticSyncPolicy(SyncPolicy):
         return "silent" if is_silent and silent_s > _UNNAMED_SILENCE_S else None
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
-        """Nor are those worth it that have yet to finish, and have fallen silent without sitting out."""
+        """As in the base class, but also without the unfinished members that have fallen silent without sitting out."""
         return [name for name in super().worth_awaiting(members) if self._patience_s(name) > 0]
 
     def _patience_s(self, name: str) -> float:
@@ -197,8 +204,9 @@ class ElasticSyncPolicy(SyncPolicy):
         return self._heard_s.get(name, self._launched_s) - since_s
 
     def _unheard(self) -> set[str]:
-        """Once the run is under way, only those whose frames are needed for its present model. Until anything has arrived
-        from a member, the frames on this site's disk may be of any age."""
+        """The members whose frames the site still waits for. Once the run is under way, these are only those whose
+        frames are needed for the present global model. Until anything has arrived from a member, its frames on this
+        site's disk may be of any age."""
         rounds, unheard = self._rounds, super()._unheard()
         if any(metadata.step for metadata in self._member.others.values()):
             unheard = {name for name in unheard if self._member.arrivals.is_newer_coming(name)} | self._lost()
@@ -221,7 +229,8 @@ class ElasticSyncPolicy(SyncPolicy):
         self._progress = 0.0
 
     def sits_out(self) -> bool:
-        """The site notices a slow download by itself, and the others report a slow upload."""
+        """Whether the site has to pause because its link is too slow. It notices a slow download by itself, and the
+        others report a slow upload."""
         member = self._member
         rounds = self._rounds
         is_resting = member.state is MemberState.SITTING_OUT
@@ -333,7 +342,8 @@ class ElasticSyncPolicy(SyncPolicy):
 
     @property
     def fits_links(self) -> bool:
-        """Not for the sake of a member that can sit out instead: all would learn from coarse frames."""
+        """Whether frames are quantised as coarsely as the slowest link needs. That is not done for a member that can sit
+        out instead, because all members would then learn from coarse frames."""
         rounds = self._rounds
         return len(self._member.trusted) < 2 or (
             rounds.interval_steps > rounds.usual_steps and not rounds.slow
@@ -345,8 +355,9 @@ class ElasticSyncPolicy(SyncPolicy):
 
     @property
     def _shrinkage(self) -> float:
-        """The last round as a share of the one before, if a stalled link has stretched that. A late member's last frame
-        is of the long round, and as much again would end the run far short of its budget."""
+        """The length of the last round divided by that of the one before, if a stalled link has stretched the earlier
+        one; otherwise 1. A late member's last frame covers the long round. Assuming that it has trained as much again
+        would end the run far short of its budget."""
         before, last = (max(num_steps, self._rounds.usual_steps) for num_steps in self._last_steps)
         return last / before if before > 2 * last else 1.0
 
@@ -371,5 +382,6 @@ class ElasticSyncPolicy(SyncPolicy):
 
 
 def _lacks(own: ContributionMetadata, other: str, told: ContributionMetadata) -> bool:
-    """Whether a member trains apart from the `other`, and without some steps of which that has `told`."""
+    """Whether the member with the metadata `own` trains apart from the member `other`, and lacks some of the exchanges
+    that `other` has reported in `told`."""
     return own.apart_from(other).num_open > 0 and seen_version_number(own, other) < told.num_exchanges

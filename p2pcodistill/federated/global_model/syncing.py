@@ -276,8 +276,8 @@ class Syncer:
         return exponents_N
 
     def _read(self, turns: frozenset[int], *, deals: bool, minus: bool = False) -> dict[str, Tensor]:
-        """Copy the weights into the correction, and return the model's buffers. With `minus`, take the difference between
-        the weights and the correction instead, and return no buffers."""
+        """Copy the weights into the correction, and return the model's buffers. With `minus`, set it to `weights -
+        correction` instead, and return no buffers."""
         weights, buffers = self._replica.weights, {}
         if deals:
             self._replica.owners.each(weights.wait)
@@ -291,7 +291,8 @@ class Syncer:
         return buffers
 
     def sync(self, *, waits: bool = False, is_last: bool = False) -> None:
-        """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
+        """Apply pending outer steps on all ranks. If the background thread is busy, this call is skipped, unless `waits`
+        is set."""
         replica = self._replica
         coordinator = self.coordinator
         job = None
@@ -437,7 +438,8 @@ class Syncer:
             coordinator.pool_buffers()
 
     def global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
-        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+        """On every rank: yield the global model's weights as rank 0 knows them, `without` the contribution of one
+        member."""
         if self.coordinator is not None:
             self.coordinator.correction.fill(without)
         yield from self._filled_weights()

@@ -119,7 +119,7 @@ class FrameEncoder:
 
     @property
     def reference(self) -> Reference | None:
-        """What the receivers of the newest frame hold. The next frame moves it in place."""
+        """What the receivers of the newest frame hold. The next frame updates it in place."""
         return self._reference
 
     @property
@@ -180,7 +180,8 @@ class FrameEncoder:
             yield
 
     def _choose_copy_stream(self, tensors: Mapping[str, Tensor], gpu: torch.device | None) -> None:
-        """Unless one has been given. One with a GPU stays: PyTorch keeps memory for each stream that has been used."""
+        """Create a copy stream, unless the caller has given one. A stream on the same GPU is reused, because PyTorch
+        keeps memory for each stream that has been used."""
         if self._own_copy_stream and (gpu is None or gpu != self._copy_stream.gpu):
             self._copy_stream = CopyStream(gpu, sum(map(torch.numel, tensors.values())))
 
@@ -427,8 +428,8 @@ class FrameEncoder:
         return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors, strict=True)]))
 
     def _may_draft(self, snapshot: Snapshot, name: str, wire_dtype: torch.dtype, largest: float) -> bool:
-        """Whether this tensor of a draft is only fp32 for the sake of later frames, and fits fp16. It may then get its
-        values in that, whose spare bits compress to nothing."""
+        """Whether this tensor of a draft (a snapshot of a hardly trained model) may be rounded to fp16. It may if it
+        fits that range, and is only sent in fp32 for the sake of later frames. The unused bits then compress to nothing."""
         is_widened = wire_dtype == torch.float32 and self._config.keyframe != "fp32"
         return (
             snapshot.is_draft
@@ -480,7 +481,7 @@ def _find_coded(
 
 
 def _find_too_coarse(snapshot: Snapshot, names: Iterable[str], dtype: torch.dtype) -> set[str]:
-    """Those for which rounding to `dtype` alone takes up the error that receivers may have."""
+    """The `names` of the tensors whose rms error from rounding to `dtype` already exceeds their tolerance."""
     if dtype == torch.float32:
         return set()
     limited = {name: snapshot.tensors[name] for name in names if snapshot.tolerances.get(name)}
@@ -493,9 +494,13 @@ def _find_too_coarse(snapshot: Snapshot, names: Iterable[str], dtype: torch.dtyp
 
 
 def _gains_by_draft(start: Tensor, tensor: Tensor) -> bool:
-    """Whether a draft rounds most weights, and by less than `_DRAFT_STEPS` updates like the first would move them.
-    Students can only recognise a rounded start by its size, which hardly changes for a small tensor, or one that comes from
-    bfloat16. And for the rare words of an embedding, later frames would carry more rounding than learning."""
+    """Whether it pays to round the initial weights `start` to fp16: most of them change, but by less than `_DRAFT_STEPS`
+    updates like the first would change them.
+
+    Students can only recognise rounded initial weights by their size, which hardly changes for a small tensor, or one
+    that comes from bfloat16. And for the rare words of an embedding, later frames would carry more rounding error than
+    learning.
+    """
     places = sample_places(start.numel(), MIN_SAMPLES)
     old, new = (each.view(-1)[places.to(each.device)].cpu() for each in (start, tensor))
     gains = (old.half() != old) & (_DRAFT_STEPS * (new - old).abs() > DRAFT_ROUNDING * old.abs())

@@ -1,6 +1,9 @@
 """Plans the downloads from one *origin* (a publishing site): which of its compressed checkpoints (*frames*) to fetch, in
 which order, which peers have them, and which chunks have arrived.
 
+A *path* is a sequence of frames that leads from the stored version to a newer one. A *series* is the frames of one large
+checkpoint that is sent in fragments.
+
 This module sends nothing: `transfers` carries out the plans.
 """
 

@@ -1,8 +1,9 @@
 """Schedules chunk requests, as in BitTorrent: which chunk of a compressed checkpoint (*frame*) this site requests from
 which peer.
 
-A frame's *origin* is the site that has published it, and its *students* are the sites that download it. One frame per
-origin is downloaded at a time, the first of its plan, from the peers that are known to have it.
+A frame's *origin* is the site that has published it, and its *students* are the sites that download it; the other
+students are this site's *fellows*. A *path* is a sequence of frames that leads from a stored version to a newer one. One
+frame per origin is downloaded at a time, the first of its plan, from the peers that are known to have it.
 
 Each chunk is requested from one such peer. Other students are preferred to the origin, which would otherwise have to send
 every frame to each of them. While others are downloading the frame too, the origin is asked for a share of it and for the
@@ -423,7 +424,7 @@ class ChunkScheduler:
             self._unreviewed[download.origin] = None
 
     def _can_spare(self, peer: str, now_s: float) -> bool:
-        """Whether nothing else is left to fetch of all that `peer` is sending, and somebody else has some of it."""
+        """Whether every download that `peer` is serving has no chunks left to request, and has another source."""
         asked = [d for d in self.downloads.values() if peer in d.asked_of.values()]
         return all(not download.wanted and self._has_other(download, peer, now_s) for download in asked)
 
@@ -435,7 +436,8 @@ class ChunkScheduler:
         return download.frame.has_source_among(others)
 
     def _note_hunger(self, download: FrameDownload, now_s: float) -> None:
-        """Once a download has been waiting for long, do not wait for those who have nothing for it."""
+        """Once a download has had no source for its missing chunks for the stall timeout, mark the peers that hold none
+        of them as stale, so that the site stops waiting for them."""
         if download.asked_of or not download.wanted:
             download.hungry_s = None
         elif download.hungry_s is None:

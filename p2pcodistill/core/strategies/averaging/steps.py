@@ -4,6 +4,9 @@ required, and carries it out.
 A site's validation evaluates the step at once. With a fixed mixing coefficient, or without a validation, the gate
 evaluates the averaged weights on the next training batches, in an extra copy of the model. It evaluates one average at a
 time, round-robin over the neighbours.
+
+A model's *start* is its initial weights. A site whose start differs from a neighbour's may *adopt* that neighbour's
+weights in place of its own, so that both have a common start.
 """
 
 from __future__ import annotations
@@ -151,7 +154,8 @@ class AveragingSteps:
             return [self.origins.remember(step, own, self._clock.interval_steps(step))]
 
     def tell_of(self, move: AveragingUpdate, state: Mapping[str, Tensor]) -> None:
-        """If the link `follows_moves`: let the copies of the student's `state` that follow it make this `move`."""
+        """If there are moving averages of the student's `state` (`follows_moves`), apply this averaging `move` to them,
+        too."""
         for amounts in move.amounts(state):
             self._link.note_move(amounts)
 
@@ -212,13 +216,13 @@ class AveragingSteps:
         return not is_marked_final(teacher.start) and waited_steps < 2 * self._patience_steps(name, step)
 
     def _patience_steps(self, name: str, step: int) -> float:
-        """So long, a teacher with another start may take to adopt this site's."""
+        """The number of steps that a teacher with another start is given to adopt this site's."""
         clock = self._clock
         return 3 * max(clock.usual_interval(step), clock.interval_with(name, step)) * clock.length(step)
 
     def after_training(self, step: int) -> None:
-        """Call this once. Weights that were given up in time for the planned run may have been given up late in the real
-        one, and the rise of the loss may even have stopped it."""
+        """Call this once. It warns if the site adopted worse weights too late to recover from that. An adoption that was
+        early in the planned run may be late in the actual one, which the rise of the loss may even have stopped."""
         name, at = self._setback or ("", 0)
         if at > 2 * YOUNG_UNTIL * step:
             self._judge.warn(
@@ -229,7 +233,8 @@ class AveragingSteps:
     # --- when a checkpoint counts ----------------------------------------------------------------------------------------
 
     def _knows_what_to_move(self, name: str) -> bool:
-        """An adoption can also go by the optimizers, once one has made a step: a `GradScaler` skips the first."""
+        """Whether it is known which parameters are trained. For an adoption, the optimizers' parameters suffice, once
+        one has made a step: a `GradScaler` skips the first."""
         if {*self.trained.names()} - self._buffers:
             return True
         return (
@@ -251,8 +256,9 @@ class AveragingSteps:
         return False
 
     def _counts_again(self, name: str, step: int) -> bool:
-        """A slow site that nobody waits for would forget what a teacher has taught once that has finished. So the teacher's
-        last weights count at each exchange, until the site has made as many steps."""
+        """Whether to average again with the last checkpoint of a teacher that has finished. A slow site that nobody
+        waits for would otherwise forget what it has learnt from that teacher. So it averages with those weights at each
+        exchange, until it has made as many steps as the teacher."""
         teacher, next_step = (
             self._bank.teachers[name],
             self._tried_steps[name] + self._clock.interval_steps(step),
@@ -348,8 +354,8 @@ class AveragingSteps:
     def _compare(
         self, theirs: Mapping[str, Tensor], start: Tensor, version: Version, step: int
     ) -> tuple[float, bool]:
-        """How far these weights are from the open student's, and whether they may have diverged: whether they are further
-        than zero is, or than `start` and their steps explain."""
+        """The rms distance of `theirs` from the student's weights, and whether they may have diverged. They may have if
+        the distance exceeds the rms of the student's weights, or what their `start` and their number of steps explain."""
         weights = [name for name in theirs if name not in self._buffers]
         own, state = floats_of(self._student), self._student.read()
         distance, size = distance_and_size(own, theirs, self.owners.own(weights), self._ranks)
@@ -409,13 +415,15 @@ class AveragingSteps:
         self._gate.begin_trial()
 
     def _is_good(self, action: Action | None, loss: float, own_loss: float) -> bool:
-        """A common start may cost what the site has learnt in this launch, but not what it came with: a site with few steps
-        may have loaded a trained model."""
+        """Whether to accept weights with this validation `loss`. They have to beat the student's, except in an adoption,
+        where `start_loss` is the limit. So an adoption may lose what the site has learnt in this launch, but not what it
+        began with: a site with few steps may have loaded a trained model."""
         return loss < own_loss or (action is Action.ADOPT and loss < (self.start_loss or -math.inf))
 
     @property
     def start_loss(self) -> float | None:
-        """Weights with a higher validation loss are worse than those that the student came with."""
+        """The validation loss above which weights count as worse than those that the student began with; None if
+        unknown."""
         return None if self._first_loss is None else self._first_loss + START_MARGIN * abs(self._first_loss)
 
     def _conclude(self, trial: _Proposal, step: int) -> bool:
@@ -491,7 +499,8 @@ class AveragingSteps:
             )
 
     def _begin_anew(self, adoption: _Proposal, loss: float | None) -> None:
-        """The student has a teacher's weights, and passes their start on as soon as it may if its neighbours are waiting."""
+        """Reset the state after the student has adopted a teacher's weights. If its neighbours are waiting, the site
+        publishes its new start as soon as it may."""
         self.origins.forget_snapshots()
         self._link.start.adopt(adoption.start, self._student.read())
         self._first_loss, self._clock.owes_exchange = loss, True

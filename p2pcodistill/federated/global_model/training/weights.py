@@ -80,7 +80,8 @@ class FlatWeights:
             event.synchronize()
 
     def paired[T](self, value: T) -> T:
-        """On all ranks: rank 0 may use their values as counterparts from now on."""
+        """On all ranks: register each rank's `value` as the counterpart of the others', for later calls of rank 0 (see
+        `RankRpc.pair`)."""
         self._owners.pair(value)
         self.barrier()
         return value
@@ -130,7 +131,8 @@ class FlatWeights:
         return {index: vector_N[places[index]] for index in self._fragments(turns) if index in places}
 
     def _stand_ins(self, fragments: Mapping[int, Tensor]) -> StagingBuffers | None:
-        """None unless all their weights are on one GPU, and they are pinned."""
+        """Staging buffers for these `fragments`; None unless all their weights are on one GPU, and the fragments are
+        pinned."""
         names = (name for index in fragments for name in self._layout.fragments[index])
         if {self._layout.devices[name] for name in names} != {self._copy_stream.gpu}:
             return None
@@ -144,7 +146,7 @@ class FlatWeights:
 
     @torch.no_grad()
     def read_minus(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
-        """Replace `vector_N` by the weights less it. This waits for their devices."""
+        """Set `vector_N` to `weights - vector_N`. This waits for the weights' devices."""
         self.wait()
         into = self.held.split(vector_N)
         for name, values in self._at_owners(self._state().tensors, turns):
@@ -153,8 +155,9 @@ class FlatWeights:
     def scatter_own_values(
         self, vector_N: Tensor, turns: Collection[int] | None = None, *, minus: bool = False
     ) -> None:
-        """On rank 0 alone: `read`, or `read_minus`, its own values of the weights that are not sharded into the spread
-        `vector_N`. This needs no other rank's device, on which the script may have queued a collective."""
+        """On rank 0 alone: like `read`, or `read_minus`, but scatters rank 0's copy of the unsharded weights into
+        `vector_N` at the owning ranks. This needs no other rank's device, on which the script may have queued a
+        collective."""
         tensors = self._part.read().tensors
         for name in self._names(turns):
             if not is_sharded(tensors[name]):
@@ -162,7 +165,8 @@ class FlatWeights:
                 self._owners.scatter_into(vector_N, tensors[name].detach().reshape(-1), start, minus=minus)
 
     def whole_less(self, vector_N: Vector) -> Iterator[Tensor]:
-        """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
+        """On rank 0 alone, if the model is not sharded: yield `weights - vector_N`, tensor by tensor. The vector is read
+        from the owning ranks."""
         tensors = self._part.read().tensors
         for name, place in self._layout.places.items():
             if place.stop > place.start:
