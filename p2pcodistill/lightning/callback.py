@@ -203,7 +203,10 @@ class Codistillation(Callback):  # type: ignore[misc]
         if self._logs_metrics and trainer.is_global_zero:
             metrics = {name: float(value) for name, value in codistiller.metrics().items()}
             metrics.pop("distillation_loss", None)  # logged above, on every rank
-            pl_module.log_dict(metrics, rank_zero_only=True)
+            # `log_dict` would copy each number to the GPU, which blocks, and round it to float32.
+            step = trainer.fit_loop.epoch_loop._batches_that_stepped  # as in Lightning's own logging
+            for logger in trainer.loggers:
+                logger.log_metrics(metrics, step=step)
 
     def on_validation_batch_start(
         self,
