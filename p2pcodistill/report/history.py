@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
@@ -42,6 +42,7 @@ from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     Evaluated,
     FinalMeanAwaited,
+    MetricsLogged,
     StepMeasured,
     StepsCounted,
     TeacherExpired,
@@ -225,6 +226,14 @@ class SiteHistory:
                     )
                     history.has_evaluated_global_model = bool(
                         state.global_model and state.global_model.finished
+                    )
+                case MetricsLogged(is_validated=True) if last := history.last_evaluation:
+                    detail = history.evaluation_details[last.step]
+                    beside = {
+                        name: _number(of) for name, of in event.metrics.items() if name not in last.metrics
+                    }
+                    history.evaluation_details[last.step] = replace(
+                        detail, metrics={**detail.metrics, **beside}
                     )
                 case HeldOutCounted():
                     history._counted[event.is_logged] = counted[event.is_logged] = event

@@ -722,7 +722,8 @@ class CoreCodistiller:
                 squared error for regression. A metric for which higher is better is detected, and not used for
                 decisions.
             **metrics: Other validation metrics, by name, with or without `val_loss`. They decide nothing. To see them
-                in the tables of a simulation, log them for the final model, after `finish()`.
+                in the tables of a simulation, log them for the final model, after `finish()`. Without
+                `val_loss`, they are never published on a card.
 
         Examples:
             ```python

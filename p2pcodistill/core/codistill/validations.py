@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -37,6 +37,8 @@ class ValidationRecord(NamedTuple):
 
     event: Evaluated
     weights: Sample
+    metrics: Mapping[str, float]
+    """Logged for the same weights without a loss. They may be of other data, so they stay out of the `event`."""
 
 
 class ValidationLog:
@@ -50,6 +52,7 @@ class ValidationLog:
         self._entries: deque[ValidationRecord] = deque(maxlen=_MAX_VALIDATIONS)
         self._result: tuple[int, Sample] | None = None  # the step and the weights of the kept model's file
         self._metrics: tuple[MetricsLogged, Sample] | None = None  # the last ones that came without a loss
+        self._last_metrics: Mapping[str, float] = {}  # those that go with `last`
         self._is_scripts = True
         self._has_changed = False
         self._curve_step: float = 0
@@ -79,9 +82,8 @@ class ValidationLog:
         self._record(event)
 
     def add_metrics(self, logged: MetricsLogged) -> None:
-        """On rank 0: the script has logged metrics without a loss. They join the validation of the same weights, whether
-        that came before or follows."""
-        self._context.report(logged)
+        """On rank 0: the script has logged metrics without a loss. Reports show them beside the validation of the same
+        weights, whether that came before or follows."""
         weights = self._sampler.take()
         self._metrics = (
             replace(logged, metrics=self._metrics_of(logged.step, weights) | logged.metrics),
@@ -90,9 +92,10 @@ class ValidationLog:
         last, newest = self.last, self.newest
         is_same_step = last is not None and last.step == logged.step and not self._has_changed
         if last and newest and is_same_step and (not weights or fingerprints_match(newest.weights, weights)):
-            self.last = replace(last, metrics=last.metrics | logged.metrics)
-            self._entries[-1] = newest._replace(event=self.last)
-            self._report(self.last)
+            self._last_metrics = {**self._last_metrics, **logged.metrics}
+            self._entries[-1] = newest._replace(metrics=self._last_metrics)
+            logged = replace(logged, is_validated=True)
+        self._context.report(logged)
 
     def _metrics_of(self, step: int, weights: Sample) -> dict[str, float]:
         """What `add_metrics` has received for these `weights`."""
@@ -108,13 +111,21 @@ class ValidationLog:
     def _record(self, event: Evaluated) -> None:
         if self._context.ranks.rank == 0:
             weights = self._sampler.take_to_host()
-            event = replace(event, metrics=self._metrics_of(event.step, weights) | event.metrics)
+            metrics = self._metrics_of(event.step, weights)
+            if self.last == replace(event, validate_loss=None):  # it is only being completed
+                metrics = {**self._last_metrics, **metrics}
             if math.isnan(event.val_loss):
                 event = replace(event, is_undefined=_is_sound(self._context.model))
-            self.last = event = self._with_direction(event)
-            self._entries.append(ValidationRecord(event, weights))
+            event = self._with_direction(event)
+            self._entries.append(ValidationRecord(event, weights, metrics))
             self._has_changed = False
-            self._report(event)
+            self._make_last(event, metrics)
+
+    def _make_last(self, event: Evaluated, metrics: Mapping[str, float]) -> None:
+        self.last, self._last_metrics = event, metrics
+        self._report(event)
+        if metrics:
+            self._context.report(MetricsLogged(event.step, {**metrics}, is_validated=True))
 
     def _with_direction(self, event: Evaluated) -> Evaluated:
         return replace(event, is_loss=self._judge.directions.is_loss(event.val_loss))
@@ -197,32 +208,33 @@ class ValidationLog:
         """On every rank: whether the weights after `step` updates have been validated. This also `settle`s the log."""
         return bool(self._context.ranks.broadcast_object(self.settle(step) is not None))
 
-    def of_kept_model(self, step: int) -> Evaluated | None:
-        """What should be the `last` validation after `step` updates: that of the kept weights, if they have had one.
+    def _of_kept_model(self, step: int, last: Evaluated) -> tuple[Evaluated, Mapping[str, float]]:
+        """What should be the `last` validation after `step` updates, and the metrics that go with it: those of the kept
+        weights, if they have had one.
 
-        A global model is the result, whatever the script does to its copy. A forked process has no say."""
+        A global model is the result, whatever the script does to its copy."""
         result = self._result[1] if self._result and self._result[0] == step else None
-        if self.last is None or (self._collaboration.endings and not result) or self._pid != os.getpid():
-            return self.last
+        if self._collaboration.endings and not result:
+            return last, self._last_metrics
         sample = self._sampler.take_to_host() if result is None else result
         if (found := self._find(sample)) is not None:
-            return replace(found.event, step=self.last.step if found is self.newest else step)
+            return replace(found.event, step=last.step if found is self.newest else step), found.metrics
         if self._collaboration.endings:  # the node sees by itself that the global model has no figure
-            return replace(self.last, is_outdated=self.has_left_result())
+            return replace(last, is_outdated=self.has_left_result()), self._last_metrics
         # Updates since the last validation explain other weights, too.
-        is_replaced = self.last.step == step and bool(sample)
-        return replace(self.last, is_outdated=self._has_changed or is_replaced)
+        is_replaced = last.step == step and bool(sample)
+        return replace(last, is_outdated=self._has_changed or is_replaced), self._last_metrics
 
     def settle(self, step: int) -> Evaluated | None:
         """Let the last validation in the log be that of the kept model, or say that it is of other weights. Returns it,
         if it is of the weights after all `step` updates."""
-        if self.is_closed or self._pid != os.getpid() or (event := self.of_kept_model(step)) is None:
+        if self.is_closed or self._pid != os.getpid() or self.last is None:
             return None
+        event, metrics = self._of_kept_model(step, self.last)
         if event.is_loss is None:
             event = self._with_direction(event)
         if event != self.last:
-            self.last = event
-            self._report(event)
+            self._make_last(event, metrics)
         return event if event.step == step and not event.is_outdated else None
 
 

@@ -140,6 +140,8 @@ class MetricsLogged(Event, name="metrics-logged"):
 
     step: int
     metrics: dict[str, float]
+    is_validated: bool = False
+    """Whether they are of the same weights as the last `Evaluated`, beside which reports then show them."""
 
 
 class TeacherSwapped(Event, name="teacher-swapped"):

@@ -28,6 +28,10 @@ def loss_of(skill: float) -> Any:
     return pytest.approx(LOSSES["classes"](model(skill)).item())
 
 
+def history_of(site: Site) -> SiteHistory:
+    return SiteHistory.of(map(to_record, site.all(Evaluated | MetricsLogged)))
+
+
 def trained(**options: Any) -> Site:
     """Its second epoch is the best."""
     site = Site(model(1), {"a": model(3)}, **options)
@@ -72,7 +76,20 @@ def test_metrics_without_a_loss_join_the_validation_of_the_same_weights(calls: s
     site.codistiller.ending._is_compared = True
     for call in calls.split():
         actions[call]()
-    assert SiteHistory.of(map(to_record, site.all(Evaluated))).final_metrics == expected
+    assert history_of(site).final_metrics == expected
+
+
+def test_metrics_without_a_loss_stay_off_the_card_and_leave_its_curve() -> None:
+    site = Site(model(1), {"a": model(3)})
+    for skill in (1, 3, 9):
+        site.student.load_state_dict(model(skill).state_dict())
+        site.train(2, validates=False).codistiller.log(val_loss=1 / skill, num_rows=500)
+        site.codistiller.log(accuracy=skill / 10)
+    scores = history_of(site).state.scores
+    assert (scores.figures, scores.curve) == ({"loss": 1 / 9}, [(2, 1), (4, 1 / 3), (6, 1 / 9)])
+    site.student.load_state_dict(model(3).state_dict())
+    site.codistiller.finish()
+    assert history_of(site).final_metrics == {"num_rows": 500, "accuracy": 0.3}, "those of the restored epoch"
 
 
 def test_metrics_are_shown_for_a_script_that_has_no_validation_loss() -> None:

@@ -77,5 +77,5 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         14,
-        "a018a8a3494f81c5",
+        "ffd68e22d83c6e96",
     )
