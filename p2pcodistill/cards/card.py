@@ -17,7 +17,7 @@ from p2pcodistill.cards.config import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
-from p2pcodistill.core.telemetry.state.throughput import current_wait, throughput_of
+from p2pcodistill.core.telemetry.state.throughput import blocking_wait, throughput_of
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.results.events import LONE, MAX_FIGURES, MEMBER
@@ -63,7 +63,7 @@ class TimeLeft(_Part):
 
 
 class Waiting(_Part):
-    """For whom a site waits. `reason` is a key of `state.waits.WAITS`."""
+    """For whom a blocked site waits. `reason` is a key of `state.waits.WAITS`."""
 
     members: Names
     reason: Word
@@ -185,7 +185,7 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
     scores = state.scores
     left = state.peers.finished & state.peers.known  # or a finished run would seem to have had no links
     is_over = state.has_finished and doing in ("serving", "stopping", "stopped")
-    wait = None if has_failed else current_wait(state)
+    wait = None if has_failed else blocking_wait(state, now_unix_s)
     left_s = None if has_failed else throughput_of(state, now_unix_s).time_left_s
     parts: dict[str, Any] = {
         "progress": {

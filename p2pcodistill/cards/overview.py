@@ -104,6 +104,21 @@ class MemberOverview:
         return "out of reach" if self.is_cut_off else state
 
     @property
+    def is_current(self) -> bool:
+        """Whether its card can be taken to hold now."""
+        return not self.is_cut_off and self.age_s < OLD_CARD_S
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether its card says so, and is current."""
+        return bool(self.waiting) and self.is_current
+
+    @property
+    def state_in_words(self) -> str:
+        """Its `state`, unless it is blocked."""
+        return "blocked" if self.is_blocked else self.state
+
+    @property
     def failure(self) -> str:
         """See `failure_in_words`."""
         return failure_in_words(self.card)
@@ -129,8 +144,9 @@ class MemberOverview:
     def time_left(self) -> str:
         """As in `12:30 left`; empty if it is not on its card, or if that card is out of date."""
         seconds = self.card.time_left.seconds if self.card and self.card.time_left else None
-        is_current = not self.is_cut_off and self.age_s < OLD_CARD_S
-        return f"{duration(seconds)} left" if seconds is not None and is_current else ""
+        if seconds is None or not self.is_current:
+            return ""
+        return f"{duration(max(0.0, seconds - max(0.0, self.age_s)))} left"
 
     @property
     def share_done(self) -> float | None:
@@ -373,6 +389,7 @@ class Overview:
             "members": {
                 member.name: {
                     "state": member.state,
+                    "is_blocked": member.is_blocked,
                     "verdict": verdict_in_json(member.verdict) or None,
                     "card": member.card and rounded(member.card).model_dump(mode="json"),
                 }

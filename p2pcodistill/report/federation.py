@@ -41,7 +41,7 @@ def overview_lines(overview: Overview) -> Iterator[str]:
         step = ", only tests" if member.name in overview.testing_members else step
         step += f", {member.time_left}" if member.time_left and not overview.is_exact else ""
         lacking = ", no card" if overview.has_cards and not member.card else ""
-        yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{lacking}"
+        yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state_in_words}{step}{lacking}"
         linked = [
             one if other == member.name else other
             for one, other in overview.links

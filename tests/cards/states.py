@@ -33,10 +33,10 @@ def training_events(num_rows: int | None = 731) -> list[Event]:
     ]
 
 
-def state_of(site: str, events: list[Event]) -> SiteState:
+def state_of(site: str, events: list[Event], time_unix_s: float | None = None) -> SiteState:
     state = SiteState(site=site)
     for event in events:
-        state.update(to_record(event))
+        state.update(to_record(event, time_unix_s=time_unix_s))
     return state
 
 

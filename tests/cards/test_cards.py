@@ -40,8 +40,10 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.scores import MAX_CURVE_POINTS
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 from p2pcodistill.errors import ConfigError, RefusedError
+from p2pcodistill.federated.global_model.events import MembersAwaited
 from p2pcodistill.federated.sums.events import SumAwaited, SumTaken
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.federation import overview_lines
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import headline
@@ -54,7 +56,7 @@ ALL = CardsConfig(fields=tuple(FIELDS))
 
 
 def card_of(num_rows: int | None = 731) -> Card:
-    return full_card(state_of("tokyo", training_events(num_rows)), 1000.0)
+    return full_card(state_of("tokyo", training_events(num_rows), 990.0), 1000.0)
 
 
 def whole_card(num_rows: int | None = 731) -> Card:
@@ -191,10 +193,21 @@ def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
     assert overview.gains == "Against training alone, better: tokyo; not known: lima, berlin."
 
 
+@pytest.mark.parametrize(
+    ("waited_s", "age_s", "shown"), [(1, 5, "training"), (10, 5, "blocked"), (10, 600, "silent for 10 min")]
+)
+def test_the_row_of_a_member_says_that_it_is_blocked(waited_s: float, age_s: float, shown: str) -> None:
+    events = [*training_events()[:2], MembersAwaited(20, ["lima"], "pace", 600.0)]
+    cards = {"tokyo": full_card(state_of("tokyo", events, 1000.0 - waited_s), 1000.0)}
+    overview = Overview.of("run", ["tokyo"], state_of("berlin", []), cards, 1000.0 + age_s)
+    assert next(overview_lines(overview)).startswith(f"tokyo: {shown}")
+    assert overview.as_json()["members"]["tokyo"]["is_blocked"] == (shown == "blocked")
+
+
 def test_a_card_says_for_whom_a_sum_waits_until_it_is_taken() -> None:
     def shown_at_berlin(*events: Any) -> str:
-        cards = {"tokyo": full_card(state_of("tokyo", [*training_events()[:2], *events]), 0.0)}
-        return Overview.of("run", ["tokyo"], state_of("berlin", []), cards, 0.0).members[0].waiting
+        cards = {"tokyo": full_card(state_of("tokyo", [*training_events()[:2], *events], 990.0), 1000.0)}
+        return Overview.of("run", ["tokyo"], state_of("berlin", []), cards, 1000.0).members[0].waiting
 
     awaited = SumAwaited("length", ["lima"], 600.0, [])
     assert shown_at_berlin(awaited) == "waits for lima to add to a sum"

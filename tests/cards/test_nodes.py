@@ -141,12 +141,14 @@ def line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Line:
 
 async def test_a_member_with_cards_off_passes_on_those_of_others_and_sends_no_figure(line: Line) -> None:
     async with line.running(lima=ALL):
-        await line.until_card("lima", lambda card: card and card["gain"] and card["links"])
+        await line.until_card(
+            "lima", lambda card: card and card["gain"] and card["links"] and card["waiting"]
+        )
         page, told = await line.get(f"localhost:{line.page_port}"), line.status()
         assert (await line.get("elsewhere.example")).startswith("HTTP/1.1 403")
     assert "Content-Security-Policy: default-src 'none'" in page and "better: berlin, lima" in page
     assert "&lt;img" in page and "<img" not in page and "\x1b" not in page + told
-    assert "tokyo: connected, no card" in told
+    assert "tokyo: connected, no card" in told and "lima: blocked" in told
     assert "gain     better: log loss 0.432 against 0.568 alone" in told
     assert line.figures_sent_by("tokyo") == line.figures_sent_by("berlin") == set()
     assert line.figures_sent_by("lima") == {0.7123, 0.4321, 0.8642, 0.5678}, "the search finds what is there"

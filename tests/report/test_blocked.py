@@ -177,4 +177,5 @@ def test_only_a_table_that_lists_time_left_publishes_the_length_of_a_script(tmp_
     listed = allowed_card(card, CardsConfig(fields=("progress", "time_left")), is_private=True)
     member = MemberOverview("berlin", False, listed, "connected", 0.0)
     assert (member.step, member.time_left) == ("100/300", "0:16 left")
+    assert MemberOverview("berlin", False, listed, "connected", 10.0).time_left == "0:06 left"
     assert MemberOverview("berlin", False, listed, "not connected", 0.0, is_cut_off=True).time_left == ""

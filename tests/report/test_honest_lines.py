@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -242,7 +243,7 @@ def test_all_views_say_for_whom_a_site_waits_while_it_does(phase: str, why: str)
         assert f"waits for lagos to {why}" in view(*waits)
         for end in (WaitEnded(410, 2.0, []), NodeStopping("SIGINT"), GroupExited(1, 2.0)):
             assert "waits for" not in view(*waits, end)
-    waiting = card_of(*waits).waiting
+    waiting = full_card(state_of(*waits), time.time() + 10).waiting
     assert waiting is not None and (waiting.members, waiting.reason) == (("lagos",), waits[-1].reason)
 
 
