@@ -29,7 +29,7 @@ class WorkerHere:
     def poll(self, index: int) -> int:
         return self.statuses.pop(index)
 
-    def end(self) -> None:
+    def end(self, _grace_s: float = 0.0) -> None:
         pass
 
 
