@@ -63,11 +63,7 @@ def sources_in_words(state: SiteState) -> Iterator[str]:
         for name, teacher in loaded.items()
         if state.learning.num_taught_steps(teacher)
     }
-    averaged = {
-        name: f" ({counted(num_means, 'averaging step')})"
-        for name, teacher in loaded.items()
-        if (num_means := teacher.num_averaged + _is_in_final_mean(state, name))
-    }
+    averaged = {name: f" ({how})" for name in loaded if (how := _averages_in_words(state, name))}
     for verb, found in (("learnt from the predictions of", taught), ("averaged with", averaged)):
         if len(found) > _MAX_NAMED:
             yield f"{state.site} has {verb} {len(found)} sites."
@@ -75,6 +71,13 @@ def sources_in_words(state: SiteState) -> Iterator[str]:
             yield printable(
                 f"{state.site} has {verb} {', '.join(named(name) + how for name, how in found.items())}."
             )
+
+
+def _averages_in_words(state: SiteState, name: str) -> str:
+    """As in the table, the final average is not counted as an averaging step."""
+    num_steps = state.learning.teachers[name].num_averaged
+    parts = [counted(num_steps, "averaging step")] if num_steps else []
+    return " and ".join([*parts, "the final average"] if _is_in_final_mean(state, name) else parts)
 
 
 def never_averaged(state: SiteState) -> list[str]:

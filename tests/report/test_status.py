@@ -46,7 +46,8 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelJoined
-from p2pcodistill.report.terminal.status import show_status
+from p2pcodistill.report.teaching import sources_in_words
+from p2pcodistill.report.terminal.status import SiteStatus, show_status
 
 STARTED = NodeStarted("berlin", "run", "", 1, ["tokyo", "lima"], 4711, ["tokyo", "lima"], ["tokyo"], 10)
 TRAINING = (
@@ -272,3 +273,10 @@ def test_a_folder_of_run_folders_names_one_and_shows_no_baselines(tmp_path: Path
         (tmp_path / folder / "events.jsonl").touch()
     with pytest.raises(RunFolderError, match=r"such as .*trial-berlin$"):
         show_status(tmp_path, as_json=False, stream=io.StringIO())
+
+
+def test_the_last_screen_counts_averaging_steps_as_status_does(tmp_path):
+    averaged = WeightsAveraged(60, "tokyo", 1, 50, 1.0, 1.1), FinalMeanTried(200, ["tokyo"], 0.9, 1.0, True)
+    folder = write(tmp_path, *TRAINING, *averaged)
+    *_, told = sources_in_words(SiteStatus.read(folder).state)
+    assert "tokyo (1 averaging step and the final average)" in told and "1 of 1" in shown(folder)
