@@ -72,6 +72,8 @@ def _for_teachers(state: SiteState, config: NodeConfig) -> str | None:
 def _for_waiting(phase: str | None, config: NodeConfig) -> str | None:
     if phase == "start":
         return "start the sites together"
+    if phase == "outage":
+        return "prevent outages: the longest waits were for a site whose link was lost"
     if phase in ("link", "host"):
         return f"set codistillation.min_exchanges below {config.codistillation.fewest_exchanges}"
     if phase not in ("pace", "end", None):
@@ -79,5 +81,5 @@ def _for_waiting(phase: str | None, config: NodeConfig) -> str | None:
     if config.global_model is not None:
         return next(filter(None, (part.for_waiting(config) for part in parts_of(used_by(config)))), None)
     if config.codistillation.wait_s:
-        return "give slower sites fewer steps, or leave out --wait"
+        return "give slower sites fewer steps"
     return "lower codistillation.final_average_wait_s" if config.codistillation.averaging_share else None

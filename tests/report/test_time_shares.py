@@ -19,7 +19,14 @@ from p2pcodistill.core.models.stopwatch import ACTIVITIES
 from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
-from p2pcodistill.core.telemetry.node_events import FramePublished, GroupJoined, GroupStarted, NodeStarted
+from p2pcodistill.core.telemetry.node_events import (
+    FramePublished,
+    GroupJoined,
+    GroupStarted,
+    NodeStarted,
+    PeerConnected,
+    PeerDisconnected,
+)
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.saving import saved
 from p2pcodistill.core.telemetry.training_events import (
@@ -50,6 +57,8 @@ MEAN = WeightsAveraged(20, "tokyo", 1, 20, None, None)
 PUBLISHED = [FramePublished(1, step, "delta", 1, 2) for step in range(50, 1001, 50)]
 AVERAGING = {"codistillation": {"averaging_share": "auto"}}
 WAITING = {"codistillation": {"averaging_share": "auto", "wait_s": 600}}
+PACE = TeachersAwaited(5, ["tokyo"], "pace", 600)
+LOST, BACK = PeerDisconnected("tokyo", "gone"), PeerConnected("tokyo")
 OUTER = {"outer_optimizer": "orthogonal"}
 
 
@@ -140,6 +149,9 @@ def test_nothing_is_said_without_training_that_was_measured(events: list[Event],
         ("waiting", AVERAGING, [], "final_average_wait_s"),
         ("waiting", WAITING, [*wait("start", 3), *wait("pace", 2)], "together"),
         ("waiting", WAITING, [*wait("start", 3), *wait("pace", 2), *wait("pace", 2)], "fewer steps"),
+        ("waiting", WAITING, [*wait("pace", 2), PACE, LOST, BACK, WaitEnded(5, 3, [])], "outages"),
+        ("waiting", WAITING, [LOST, *wait("pace")], "outages"),
+        ("waiting", WAITING, [LOST, BACK, PeerDisconnected("lima", "gone"), *wait("pace")], "fewer steps"),
         ("waiting", WAITING, wait("link"), "min_exchanges below 15"),
         ("waiting", WAITING, wait("keyframe"), None),
         ("waiting", {"global_model": {}}, [], "max_lead_intervals"),

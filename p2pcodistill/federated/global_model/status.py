@@ -122,7 +122,7 @@ class GlobalModelStatus(StatePart):
             case _ if self.launch is not None:
                 self.launch.update(event)
                 if isinstance(event, MembersAwaited):
-                    state.times.note_wait(event.reason if event.members else None, state.time_s)
+                    state.times.note_wait(event.members, event.reason, state.time_s)
                     state.note_wait(event.members, event.reason, event.wait_s)
                 elif isinstance(event, NodeStopping | GroupExited):
                     self.launch.awaited = None
