@@ -21,6 +21,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import (
     GroupStalled,
+    GroupStarted,
     NodeStarted,
     NodeStopped,
     NodeStopping,
@@ -29,9 +30,12 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
+    Evaluated,
     FinalMeanAwaited,
     StepsCounted,
     TeachersAwaited,
+    TimeSpent,
     TrainingStarted,
     WaitEnded,
     WaitTimeoutChanged,
@@ -179,3 +183,18 @@ def test_only_a_table_that_lists_time_left_publishes_the_length_of_a_script(tmp_
     assert (member.step, member.time_left) == ("100/300", "0:16 left")
     assert MemberOverview("berlin", False, listed, "connected", 10.0).time_left == "0:06 left"
     assert MemberOverview("berlin", False, listed, "not connected", 0.0, is_cut_off=True).time_left == ""
+
+
+@pytest.mark.parametrize("start_step", [0, 100])
+def test_a_restart_at_step_0_shows_no_loss_and_no_waiting_of_the_earlier_attempt(
+    tmp_path: Path, start_step: int
+) -> None:
+    earlier = StepsCounted(100, 12.5, 90.0, 100.0), Evaluated(100, 0.542, 0.0), GroupStarted(1, 1, 1)
+    start = TrainingStarted(start_step, 300, 10, 1, "cpu", "float32", is_counted=True)
+    assert ("0.542" in describe(write(tmp_path, *TRAINING, *earlier, start))) == bool(start_step)
+    state = write(tmp_path, AttemptBegun(2, bool(start_step), ""), StepsCounted(110, 12.5, 1.0, 10.0))
+    assert ("waits 10% of the time" in describe(state)) == (not start_step)
+    write(tmp_path, TimeSpent(110, 9.0, 0.0, 0.0, 0.6, 0.4))
+    with lock_folder(tmp_path, "node"):
+        text = shown(tmp_path)
+    assert "waiting 4%" in text and "of the time" not in text

@@ -10,7 +10,7 @@ import shutil
 import textwrap
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -216,6 +216,8 @@ class SiteStatus:
         if state.budget is not None:
             of = f", {state.budget.in_words}"
         throughput = throughput_of(state, self.now_s)
+        if state.time_shares:  # the line `time` has the share of waiting, and tells it from exchanges
+            throughput = replace(throughput, waiting_share=None)
         pace = "".join(f", {part}" for part in speed_in_words(throughput))
         left = "" if throughput.time_left_s is None else f", {duration(throughput.time_left_s)} left"
         if not state.is_exact:

@@ -160,6 +160,7 @@ class CoreState:
     loss: float | None = None
     val_loss: float | None = None
     scores: ScoreState = field(default_factory=ScoreState)
+    _discarded: tuple[float | None, float | None, dict[str, float], int | None] | None = None
     steps_per_s: float | None = None
     tokens_per_s: float | None = None
     recent_s: float = 0.0
@@ -392,7 +393,7 @@ class CoreState:
                 self.ended_ahead, self._unpublished_step, self.is_fixed = None, 0, False
                 self._num_published_earlier, self._is_mean_earlier = self.num_published, True
                 self.warnings.clear()
-                self.steps_per_s = self.tokens_per_s = None
+                self.steps_per_s = self.tokens_per_s = self._discarded = None
             case AttemptBegun(is_resumed=False):
                 self._forget_earlier_attempts()
             case GroupJoined():
@@ -411,6 +412,8 @@ class CoreState:
                 self.has_checkpoints = True
             case TrainingRefused():
                 self.is_refused = True
+                if self._discarded is not None:  # the earlier result stands
+                    self.loss, self.val_loss, self.scores.figures, self.scores.num_rows = self._discarded
                 self.refused_step = max(self.refused_step, event.step)
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
@@ -436,6 +439,8 @@ class CoreState:
             case LengthChanged():
                 self.num_steps = event.num_steps
             case TrainingStarted():
+                if self.step and not event.start_step and self.state in ("starting", "joining"):
+                    self._discard_losses()
                 # Up to 0.6.0, a script only told this with its first `log`, long after its first checkpoint.
                 if event.num_steps or self.state not in ("training", "averaging"):
                     self.step = event.start_step
@@ -478,10 +483,16 @@ class CoreState:
         deadline_s = None if left_s is None else self.time_s + left_s
         self.open_wait = Wait(tuple(members), reason, since_s, deadline_s) if members else None
 
+    def _discard_losses(self) -> None:
+        """A restart at step 0 has another model than the one that was measured."""
+        self._discarded = self.loss, self.val_loss, self.scores.figures, self.scores.num_rows
+        self.loss, self.val_loss, self.scores.figures, self.scores.num_rows = None, None, {}, None
+
     def _forget_earlier_attempts(self) -> None:
         """Keep only what this launch has counted. `learning` has done so already."""
         self.num_published -= self._num_published_earlier
         self._num_published_earlier, self.mean_awaited = 0, None
+        self.recent_s = self.recent_waiting_s = 0.0
         self.peers.known &= self.learning.met_peers | self.peers.connected
         if not self.num_published:
             self.published_s = None
