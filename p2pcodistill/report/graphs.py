@@ -22,9 +22,12 @@ def compare_graphs(
     metric: str | None = None,
     ways: Sequence[Mapping[str, Any]] = (),
     is_complete: bool = True,
+    is_virtual: bool = False,
 ) -> dict[str, Any] | None:
     """`rank_arms`, with the `cheapest` graph. `hubs` has the arms to rank, each with its hub if it is a star."""
-    ranking = rank_arms(arms, hubs, baseline, metric=metric, ways=ways, is_complete=is_complete)
+    ranking = rank_arms(
+        arms, hubs, baseline, metric=metric, ways=ways, is_complete=is_complete, is_virtual=is_virtual
+    )
     if ranking is None:
         return None
     for row in ranking["arms"]:

@@ -18,17 +18,22 @@ def compare_modes(
     *,
     metric: str | None = None,
     is_complete: bool = True,
+    is_virtual: bool = False,
 ) -> dict[str, Any] | None:
     """`rank_arms` for the arms that have entries in `ways`, with the `cheapest` mode: None without a clear gain."""
     names = dict.fromkeys(entry["arm"] for entry in ways)
-    ranking = rank_arms(arms, names, baseline, metric=metric, ways=ways, is_complete=is_complete)
+    ranking = rank_arms(
+        arms, names, baseline, metric=metric, ways=ways, is_complete=is_complete, is_virtual=is_virtual
+    )
     if ranking is None:
         return None
     for row in ranking["arms"]:
         ratios = [entry["time_ratio"] for entry in ways if entry["arm"] == row["arm"]]
         row["time_ratio"] = fmean(ratios) if all(ratios) else None
     close = [*filter(has_clear_gain, as_good_as_best(ranking))]
-    if all(row["time_ratio"] for row in close):
+    if is_virtual:  # `time_ratio` depends on the machine, and the recommendation must repeat
+        close.sort(key=lambda row: (row["seconds"], row["bytes_sent"], row["arm"] != ranking["best"]))
+    elif all(row["time_ratio"] for row in close):
         close.sort(key=lambda row: row["time_ratio"])
     else:
         close.sort(key=lambda row: row["arm"] != ranking["best"])
@@ -51,7 +56,10 @@ def mode_lines(ranking: Mapping[str, Any]) -> list[str]:
     best, cheapest = rows[ranking["best"]], rows[ranking["cheapest"]]
     choice = f"The recommended mode is {cheapest['arm']}, with a gain of {gain_in_percent(cheapest['gain_ratio'])}."
     if cheapest is not best:
-        choice += f" It ties with {best['arm']} ({gain_in_percent(best['gain_ratio'])}), and takes less time."
+        saving = "takes less time"
+        if ranking["is_virtual"]:
+            saving = "takes less simulated time" if cheapest["seconds"] < best["seconds"] else "sends less"
+        choice += f" It ties with {best['arm']} ({gain_in_percent(best['gain_ratio'])}), and {saving}."
     lines = [provisionally(ranking, choice), *exclusion_lines(ranking)]
     if cheapest["against_alone"] != "better":
         lines.append(baseline_doubt(cheapest))

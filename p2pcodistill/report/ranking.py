@@ -70,12 +70,13 @@ def rank_arms(
     metric: str | None = None,
     ways: Sequence[Mapping[str, Any]] = (),
     is_complete: bool = True,
+    is_virtual: bool = False,
 ) -> dict[str, Any] | None:
     """For `summary.json`: the finished arms of these `names` against the arm `baseline`; None if either are missing.
 
     `metric` is the task's main one. `ways` has the verdicts on a script's sites, which know when a comparison is unfair.
     The `best` arm has the highest gain of those that have not diverged and do not harm more sites than another. It is
-    None unless the run `is_complete`.
+    None unless the run `is_complete`. If it `is_virtual`, the arms' `seconds` are those of the simulated clock.
     """
     runs = {name: [arm for arm in arms if arm.name == name and arm.is_finished] for name in names}
     local = [arm for arm in arms if arm.name == baseline and arm.is_finished]
@@ -83,7 +84,10 @@ def rank_arms(
     sites = _sites(runs, local, known)
     if not sites:
         return None
-    rows = {name: {"arm": name, **_gains(of), **_results(runs[name], metric)} for name, of in sites.items()}
+    rows = {
+        name: {"arm": name, **_gains(of), **_results(runs[name], metric, is_virtual)}
+        for name, of in sites.items()
+    }
     gaining = {name: sites[name] for name, row in rows.items() if row["gain_ratio"] is not None}
     against_baseline = {name: _against_baseline(of) for name, of in gaining.items()}
     for name, found in verdicts(against_baseline, num_arms=len(gaining) + 1, alpha=BASELINE_ALPHA).items():
@@ -95,9 +99,10 @@ def rank_arms(
         row |= {"against_best": found.outcome, "tie_reason": found.tie_reason}
     return {
         "arms": [*rows.values()],
-        "alone": {"arm": baseline, **_results(local, metric)},
+        "alone": {"arm": baseline, **_results(local, metric, is_virtual)},
         "metric": metric,
         "best": best,
+        "is_virtual": is_virtual,
         "is_provisional": min(row["num_seeds"] for row in rows.values()) < NUM_SEEDS,
     }
 
@@ -283,15 +288,20 @@ def _harms_more(
     return found
 
 
-# --- what decides nothing ----------------------------------------------------------------------------------------
+# --- what decides no rank ----------------------------------------------------------------------------------------
 
 
-def _results(runs: Sequence[ArmResult], metric: str | None) -> Row:
+def _results(runs: Sequence[ArmResult], metric: str | None, is_virtual: bool) -> Row:
     """Means over the sites and seeds. Sites that a fault has removed have sent bytes, too, but have no result."""
     sent = [[history.num_bytes_sent for history in arm.sites.values()] for arm in runs]
     ended = [[*_finished(arm).values()] for arm in runs]
     histories = [*itertools.chain(*ended)]
-    seconds = [max((run.state.times.total_s or run.duration_s for run in of), default=0.0) for of in ended]
+
+    def seconds_of(run: SiteHistory) -> float:
+        # In virtual time, a script's totals include real processor time.
+        return run.duration_s if is_virtual else run.state.times.total_s or run.duration_s
+
+    seconds = [max(map(seconds_of, of), default=0.0) for of in ended]
     return {
         "val_loss": _finite_mean([run.evaluations[-1][1] for run in histories]),
         "score": _finite_mean([run.final_metrics.get(metric or "", math.nan) for run in histories]),

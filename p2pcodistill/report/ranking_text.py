@@ -11,6 +11,7 @@ from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, score, significant_digits
 from p2pcodistill.report.ranking import Row
 from p2pcodistill.report.significance import TOO_FEW_SEEDS
+from p2pcodistill.report.verdict_text import MEASURED_HERE
 
 _MAX_UNWRAPPED_NAME = 8
 
@@ -55,7 +56,12 @@ def ranking_table(ranking: Mapping[str, Any]) -> FittedTable:
         caption += " Time: that of the slowest site, including its waiting."
     else:
         ratios = [*(number(row["time_ratio"], 2) for row in arms), ABSENT]
-        columns += [Column("sent per\nsite", sent, leaves=0), Column("rel.\ntime", ratios, leaves=1)]
+        columns.append(Column("sent per\nsite", sent, leaves=0))
+        if ranking["is_virtual"]:
+            columns.append(Column("sim.\ntime", [_time_cell(row["seconds"]) for row in rows], leaves=1))
+            caption += " Sim. time: simulated, at the slowest site." * any(row["seconds"] for row in rows)
+            caption += f" Rel. time {MEASURED_HERE}." * any(row["time_ratio"] for row in arms)
+        columns.append(Column("rel.\ntime", ratios, leaves=0 if ranking["is_virtual"] else 1))
     columns.append(Column("against\nthe best", [*map(_verdict_cell, arms), ABSENT]))
     if (num_seeds := max(row["num_seeds"] for row in arms)) > 1:
         caption += f" Means of {num_seeds} seeds, ± half their range."

@@ -63,6 +63,7 @@ def summarise(
     extra_arms: Collection[str] = (),
     graphs: Mapping[str, str | None] | None = None,
     is_complete: bool = True,
+    is_virtual: bool = False,
 ) -> Summary:
     """What `summary.json` holds: JSON without NaN.
 
@@ -74,7 +75,8 @@ def summarise(
     has the same entries without those of the `extra_arms`, and `best_way` names the recommended arm.
 
     The arms in `graphs`, each with its hub, are ranked under that key, and otherwise a script's arms under `modes`. If the
-    run `is_complete`, the winner of the ranking becomes the compared arm of its kind.
+    run `is_complete`, the winner of the ranking becomes the compared arm of its kind. If it `is_virtual`, nothing that
+    was measured on this machine enters that choice.
 
     Taken for each seed, then as the mean over seeds; None if it is None for one of them:
 
@@ -117,10 +119,18 @@ def summarise(
     ways = against_alone(distinct, baseline) if has_script else []
     if graphs:
         ranking = compare_graphs(
-            distinct, graphs, baseline, metric=metric, ways=ways, is_complete=is_complete
+            distinct,
+            graphs,
+            baseline,
+            metric=metric,
+            ways=ways,
+            is_complete=is_complete,
+            is_virtual=is_virtual,
         )
     else:
-        ranking = compare_modes(distinct, baseline, ways, metric=metric, is_complete=is_complete)
+        ranking = compare_modes(
+            distinct, baseline, ways, metric=metric, is_complete=is_complete, is_virtual=is_virtual
+        )
     winner = ranking and (ranking["cheapest"] or ranking["best"])
     chosen |= {arm.kind: arm.name for arm in arms if arm.name == winner and arm.kind == "codistilled"}
     first = _compared(arms, chosen)
@@ -131,6 +141,7 @@ def summarise(
         "seeds": sorted({arm.seed for arm in arms}),
         "loss_unit": loss_unit,
         "is_compared": is_compared,
+        "is_virtual": is_virtual,
         "has_gap": has_gap,
         "has_global_model": any(arm.has_global_model for arm in first),
         "is_exact": any(history.state.is_exact for arm in first for history in arm.sites.values()),

@@ -241,6 +241,8 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     if follows_story:
         gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
         caption = " ".join([*gap, *_details(summary, with_time=False)])
+    if summary["is_virtual"] and any(of["time_shares"] and of["num_teacher_swaps"] for of in sites):
+        caption = f'{caption} "time lost" is measured on this machine, while "steps/s" is simulated.'.lstrip()
     is_one_fit = summary["is_exact"] and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
     shown = site_table(summary, summary["arms"], columns)

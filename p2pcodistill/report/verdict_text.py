@@ -15,6 +15,8 @@ type _Entry = Mapping[str, Any]
 
 MAX_LISTED_SITES = 8
 """A sentence or a last screen lists no more."""
+MEASURED_HERE = "is measured on this machine, and decides nothing"
+"""The legend of the relative time of a run in virtual time."""
 _UNCOUNTED = "The size of the validation set is not known: log num_rows= with val_loss."
 _OUTCOMES = {
     "diverged": "diverged",
@@ -85,7 +87,11 @@ def _basis(entry: _Entry) -> str:
 
 
 def verdict_table(
-    entries: Sequence[_Entry], *, max_rows: int | None = None, has_reasons: bool = False
+    entries: Sequence[_Entry],
+    *,
+    max_rows: int | None = None,
+    has_reasons: bool = False,
+    is_virtual: bool = False,
 ) -> FittedTable:
     """A row for each entry, with its validation and test metrics. Of more than `max_rows`, those that gain least.
 
@@ -134,6 +140,8 @@ def verdict_table(
     columns.append(Column("relative\ntime", [number(of["time_ratio"], 2) for of in entries], leaves=-1))
     if (num_seeds := max(entry["num_seeds"] for entry in entries)) > 1:
         caption += f" Means of {num_seeds} seeds."
+    if is_virtual and any(of["time_ratio"] for of in entries):
+        caption += f" The relative time {MEASURED_HERE}."
     if not any(of["sample"] for of in entries):
         caption += f" {_UNCOUNTED}"
     return FittedTable("", columns, caption=caption)

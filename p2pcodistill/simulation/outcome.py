@@ -97,6 +97,7 @@ def report(
         extra_arms=scenario.report.extra_arms,
         graphs=_hubs_of(scenario) if scenario.report.compares_graphs else None,
         is_complete=not missing,
+        is_virtual=scenario.mode == "virtual",
     )
     codistilled, ranking = _headline_arm(scenario, summary, arms), ranking_of(summary)
     graphs, advised = summary.get("graphs"), ranking["cheapest"] if ranking else None

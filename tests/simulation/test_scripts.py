@@ -513,12 +513,33 @@ def reported(
 
 
 def test_the_cheapest_of_close_ways_is_named_with_its_time_and_its_flags() -> None:
-    output = reported(0.9, 0.5, taught(1, last_version=90), global_model=0.51)
+    output = reported(0.9, 0.5, taught(1, last_version=90), "--real-nodes", global_model=0.51)
     assert output == Naming("recommended mode is global-model", "ties with averaged", "less time")
     assert "node --global-model --outer-optimizer orthogonal --wait 600\n" in output
     assert "site's file" not in output and "global-model-seed0/0/kept-model" in output
     assert "global-model +49.0% +49.0% (0) 0.5100 1.961 1.05 tie" in " ".join(output.split())
     assert json.loads((RUN / "summary.json").read_text())["best_way"] == "global-model"
+
+
+def test_in_virtual_time_the_screen_says_which_time_is_measured_and_that_decides_nothing() -> None:
+    output = " ".join(reported(0.9, 0.5, taught(1, last_version=90), global_model=0.51).split())
+    assert "recommended mode is averaged" in output, "although it has taken the most processor time"
+    assert "Rel. time is measured on this machine" in output
+
+
+@pytest.mark.parametrize(
+    ("simulated_s", "expected"), [(30.0, "takes less simulated time"), (40.0, "sends less")]
+)
+def test_in_virtual_time_simulated_time_and_then_bytes_break_a_tie(
+    simulated_s: float, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entries, arms = compared(dear=((0.5,), spent(11)), cheap=((0.51,), spent(99)))
+    for name, by_loss in {"duration_s": {0.51: simulated_s}, "num_bytes_sent": {0.51: 10}}.items():
+        monkeypatch.setattr(
+            SiteHistory, name, property(lambda run, of=by_loss: of.get(run.final_val_loss, 40))
+        )
+    ranking = compare_modes(arms, "alone", entries, is_virtual=True)
+    assert ranking is not None and mode_lines(ranking)[0] == Naming("recommended mode is cheap", expected)
 
 
 def test_the_best_way_is_also_named_if_an_arm_is_left_out() -> None:
@@ -582,7 +603,7 @@ def test_all_ways_are_tried_unless_one_is_chosen(arguments: str, expected: dict[
     [
         ((1, 0.982), "0", "no training mode was clearly better"),
         ((1.2, 1.2), "0", "no training mode was better"),
-        ((0.5, 0.495), "0", "recommended mode is codistilled"),
+        ((0.5, 0.495), "0", "recommended mode is averaged"),
         ((1, 0.982), "012", "The recommended mode is averaged"),
     ],
 )
@@ -615,7 +636,7 @@ def test_the_last_line_of_a_provisional_ranking_is_the_command_that_adds_seeds()
 
 def test_seeds_that_a_script_ignores_count_as_one() -> None:
     output = reported(0.51, 0.5, taught(1, last_version=90), "--seeds", *"012", is_seeded=False)
-    assert output == Naming("Provisional", "1 seed", "codistilled") and output == Naming("count as one")
+    assert output == Naming("Provisional", "1 seed", "averaged") and output == Naming("count as one")
     assert "add seeds" not in output
 
 

@@ -127,7 +127,7 @@ def write_report(
         of_arm=f" ({codistilled.name})" if codistilled and has_several else "",
         curves=[*render_plots(curves or {}, plot_folder).values()],
         quality=quality_table(summary) if summary["is_compared"] else None,
-        verdicts=verdict_table(ways, has_reasons=True) if ways else None,
+        verdicts=verdict_table(ways, has_reasons=True, is_virtual=summary["is_virtual"]) if ways else None,
         has_script="against_alone" in summary,
         sections="" if overview is None else render_sections(overview),
         has_global_model=summary["has_global_model"],

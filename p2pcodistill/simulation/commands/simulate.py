@@ -38,7 +38,8 @@ flag for one mode leaves out the others. In the script's arguments, {name}, {num
 {num_sites}, {seed} and {folder} are replaced with each site's values.
 
 Scripts run in virtual time: steps and links follow a simulated clock, so results do
-not depend on this machine's speed. Sites with several ranks run on real nodes.
+not depend on this machine's speed. Only the columns "rel. time" and "time lost" are
+measured here, and decide nothing. Sites with several ranks run on real nodes.
 
 Several graphs are compared in one training mode, by default codistillation, against
 one baseline. The graph pair divides an even number of sites into separate pairs.

@@ -42,7 +42,8 @@ def screen_of_arms(
     if num_modes > 1 or (num_modes and is_long):
         tables.append(ranking_table(summary["modes"]))
     if entries and num_modes <= 1:
-        tables.append(verdict_table(entries, max_rows=MAX_LISTED_SITES // 2 if is_long else None))
+        max_rows = MAX_LISTED_SITES // 2 if is_long else None
+        tables.append(verdict_table(entries, max_rows=max_rows, is_virtual=summary["is_virtual"]))
     if is_complete and not (entries or comparison):
         lines += harmed_sites(summary)
     return tables, lines

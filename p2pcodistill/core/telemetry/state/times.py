@@ -14,7 +14,7 @@ ACTIVITIES = ("training", "teachers", "validation", "exchanges", "waiting")
 
 @dataclass(slots=True)
 class TimeTotals:
-    """The sums of `TimeSpent`. They are empty in virtual time, and lack launches that have not measured their time."""
+    """The sums of `TimeSpent`. They lack launches that have not measured their time, as tasks in virtual time do not."""
 
     seconds: dict[str, float] = field(default_factory=dict)
     """By activity."""
