@@ -400,6 +400,9 @@ class Dialler:
 
     async def _watch(self, dial: _Dial, lane: Lane, monitor: zmq.asyncio.Socket) -> None:
         channel, peer = dial.channel, dial.channel.peer
+        # libzmq reports a handshake that has timed out like one that the peer has ended because of a wrong key.
+        timed_out_s = time.monotonic() + 0.9 * self._timing.silence_timeout_s
+        is_tunnelled = not dial.is_spliced and self._tunnels_to(dial.address)
         while True:
             match parse_monitor_message(await monitor.recv_multipart())["event"]:
                 case zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -411,16 +414,18 @@ class Dialler:
                         f"with this site's, {self._identity.public.abridged}"
                     )
                     self._lanes.lose(channel, dial.note_refusal(why, RefusalCause.OWN_KEY_UNKNOWN))
+                case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if (
+                    not is_tunnelled and time.monotonic() >= timed_out_s
+                ):
+                    self._lanes.lose(channel, f"nobody answers at {dial.address}")
                 case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     others = (
-                        ", and so does a proxy that only lets TLS pass"
-                        if not dial.is_spliced and self._tunnels_to(dial.address)
-                        else ""
+                        " (a frozen node seems to hang up, too, and so does a proxy that only lets TLS pass)"
                     )
                     why = (
                         f"{dial.address} hangs up at once: compare the public identity listed here for {peer}, "
                         f"{self._endpoints[peer].public.abridged}, with what `p2pcodistill keygen {peer}` prints "
-                        f"there (a frozen node seems to hang up, too{others})"
+                        f"there{others if is_tunnelled else ''}"
                     )
                     self._lanes.lose(channel, dial.note_refusal(why))
                 case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from dataclasses import replace
 
 import pytest
 import zmq
@@ -273,6 +274,15 @@ async def test_a_server_with_another_key_is_named(transports: list[ZeroMQTranspo
     assert expected.public.abridged in rejected.why and "keygen wanted" in rejected.why
     at_the_door = await expect(server, Rejected)
     assert at_the_door.reason == "unknown-peer" and LOW.public.abridged in at_the_door.why
+
+
+async def test_a_frozen_peer_is_absent_and_has_no_wrong_key(transports: list[ZeroMQTransport]) -> None:
+    timing = replace(TIMING, silence_timeout_s=0.3, unanswered_s=1.5)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:  # the system accepts, and nobody reads
+        address = f"tcp://127.0.0.1:{frozen.getsockname()[1]}"
+        dialler = await open_site(transports, HIGH, timing=timing, server=PeerEndpoint(LOW.public, address))
+        rejected = await expect(dialler, Rejected)
+    assert (rejected.peer, rejected.reason) == ("server", "unanswered")
 
 
 async def test_nobody_speaks_for_another_member(transports: list[ZeroMQTransport]) -> None:
