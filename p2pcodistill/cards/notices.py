@@ -44,3 +44,11 @@ def of_own(site: str, full: Card, allowed: Card, config: CardsConfig) -> Iterato
     if reasons:
         words = f"cards.min_rows = {config.min_rows} keeps off its card {'; and '.join(reasons)}"
         yield CardNoticed(site, "withheld", words)
+    if "scores" in config.fields and full.script and full.scores and not allowed.scores:
+        why = (
+            "it has fewer validation examples: validate on more, or lower that key"
+            if full.scores.num_rows
+            else "the number of validation examples is unknown: call codistiller.log(val_loss=..., num_rows=...)"
+        )
+        words = f"cards.min_rows = {config.min_rows} keeps its validation metrics off its card, since {why}"
+        yield CardNoticed(site, "scores", words)

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
 from cards.states import cross_site_events, state_of
 from pydantic import TypeAdapter, ValidationError
 
@@ -255,3 +256,17 @@ def test_a_member_that_only_tests_keeps_its_column_after_it_has_left(tmp_path: P
     started = NodeStarted("berlin", "run", "", 1, ["tokyo"], 1, testing_members=["lima"])
     overview = read_overview(tmp_path, state_of("berlin", [started, *events["berlin"]]))
     assert overview.model_table.sites == ("berlin", "lima")
+
+
+@pytest.mark.parametrize(("num_rows", "remedy"), [(None, "num_rows="), (20, "lower that key"), (80, None)])
+def test_a_script_is_told_why_its_card_has_no_validation_metrics(
+    num_rows: int | None, remedy: str | None
+) -> None:
+    started = NodeStarted("tokyo", "run", "", 1, [], 1, [], [], 0, script_digest="d1")
+    events = [started, STARTED, Evaluated(9, 0.5, 0, {}, num_rows=num_rows)]
+    card = sent("tokyo", events)
+    found = [*notices.of_own("tokyo", full_card(state_of("tokyo", events), 0), card, ALL)]
+    assert (card.scores is None) == bool(remedy) == bool(found)
+    if remedy:
+        (problem,) = seen_from("tokyo", {"tokyo": [*events, *found]}).problems
+        assert remedy in problem
