@@ -92,6 +92,8 @@ class MemberOverview:
     """Of the card, by the clocks of two machines."""
     is_cut_off: bool = False
     """Whether it has lost its links since it made its card, as when its node has died."""
+    is_followed: bool = True
+    """Whether this site's node still receives its cards."""
 
     @property
     def state(self) -> str:
@@ -106,7 +108,16 @@ class MemberOverview:
     @property
     def is_current(self) -> bool:
         """Whether its card can be taken to hold now."""
-        return not self.is_cut_off and self.age_s < OLD_CARD_S
+        return self.is_followed and not self.is_cut_off and self.age_s < OLD_CARD_S
+
+    @property
+    def staleness(self) -> str:
+        """The age of a card that is not current, unless it is the member's last; otherwise empty."""
+        progress = self.card and self.card.progress
+        if self.is_current or not progress or progress.state in _AT_REST:
+            return ""
+        why = "" if self.is_followed else "; this site's node no longer receives cards"
+        return f"{duration(max(0.0, self.age_s))} old{why}"
 
     @property
     def is_blocked(self) -> bool:
@@ -269,6 +280,7 @@ class Overview:
                 _seen(state, name),
                 now_unix_s - (made_s or now_unix_s),
                 name in lost,
+                name == state.site or state.state not in (*_AT_REST, "unresponsive"),
             )
             for name in dict.fromkeys([*names, state.site])
             for card in (cards.get(name),)
@@ -301,6 +313,11 @@ class Overview:
     def has_cards(self) -> bool:
         """Whether any other member has published a card."""
         return any(member.card for member in self.members if not member.is_here)
+
+    @property
+    def has_stale_view(self) -> bool:
+        """Whether this site's node has stopped receiving cards while others went on."""
+        return any(member.staleness and not member.is_followed for member in self.members)
 
     @property
     def links(self) -> list[tuple[str, str]]:
@@ -479,8 +496,9 @@ def _problems(state: SiteState, members: Sequence[MemberOverview]) -> Iterable[s
     yield from tell_endings(site, state)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)
     yield from (f"{site} {result_news(event)}" for event in state.untested.values())
-    if withheld := state.notices.get(f"withheld {site}"):
-        yield f"at {site}, {withheld}"
+    for kind in ("withheld", "scores"):
+        if withheld := state.notices.get(f"{kind} {site}"):
+            yield f"at {site}, {withheld}"
     if state.state in ("stopped", "killed") and state.owes_comparison:
         what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "personalised model"
         yield f"{site} was stopped before its {what} was done: run its node again"

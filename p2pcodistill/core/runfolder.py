@@ -103,6 +103,8 @@ _WRITTEN = (
 """What a run replaces, moves or deletes in its folder."""
 _FIRST_EVENT = re.compile(rb'{"event":"[\w-]+","time_unix_s":')
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
+HEARTBEAT_S = 2.0
+"""How often a node calls `beat`."""
 _GLANCE_S = 0.05
 FULL_DISK = "the disk with the run folder is full, or the quota on it"
 WRITE_PATIENCE_S, RETRY_S = 60.0, 2.0
@@ -148,6 +150,7 @@ def lock_folder(path: Path, user: str) -> IO[bytes]:
         raise FolderInUseError(
             f"another {user} is running in {path}: stop it first, or choose another run folder"
         ) from None
+    beat(path)
     return lock
 
 
@@ -183,6 +186,17 @@ def is_locked(path: Path) -> bool:
     except OSError:  # there is none, or its file system has no locks, which the start will say
         return False
     return False
+
+
+def beat(path: Path) -> None:
+    """Record that the process which has locked the folder `path` is alive. A frozen one would keep its lock."""
+    with contextlib.suppress(OSError):
+        os.utime(path / "lock")
+
+
+def last_beat_s(path: Path) -> float:
+    """The Unix time of the last `beat` in the locked folder `path`."""
+    return (path / "lock").stat().st_mtime
 
 
 def has_learnt(path: Path) -> bool:

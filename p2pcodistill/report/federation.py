@@ -48,10 +48,11 @@ def overview_lines(overview: Overview) -> Iterator[str]:
             if member.name in (one, other)
         ]
         facts = {
-            "waiting": member.waiting,
+            "card": member.staleness,
+            "waiting": member.is_current and member.waiting,
             "model": member.score,
             "gain": member.verdict and f"{member.verdict}: {member.evidence}",
-            "links": ", ".join(linked),
+            "links": ", ".join(linked) + (" (last known)" if linked and overview.has_stale_view else ""),
             "script": member.script,
         }
         yield from (f"  {heading:<9}{fact}" for heading, fact in facts.items() if fact)
@@ -78,7 +79,7 @@ def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:
     status = SiteStatus.read(folder)
     overview = read_overview(folder, status.state)
     lines = [
-        *filter(None, [status.blocked, overview.lacking]),
+        *filter(None, [status.headline, overview.lacking]),
         *overview_lines(overview),
         *(f"! {problem}" for problem in overview.problems),
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import time
 from pathlib import Path
 
@@ -14,9 +15,9 @@ from rich.console import Console
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cards.card import TimeLeft, allowed_card, full_card
 from p2pcodistill.cards.config import FIELDS, CardsConfig
-from p2pcodistill.cards.overview import MemberOverview
+from p2pcodistill.cards.overview import MemberOverview, Overview
 from p2pcodistill.core.node.prometheus import metrics_of
-from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.runfolder import beat, lock_folder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import (
@@ -43,12 +44,14 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.federated.cross_site.events import KeptWeightsAwaited
 from p2pcodistill.federated.global_model.events import GlobalModelJoined, MembersAwaited
 from p2pcodistill.federated.sums.events import SumAwaited
+from p2pcodistill.report.federation import overview_lines
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.live import LiveView
 from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.report.terminal.progress import describe
 
-NOW_S = 1_800_000_000.0
+NOW_S = 1_700_000_000.0
+"""In the past, so that a new lock counts as a fresh heartbeat."""
 STARTED = NodeStarted("berlin", "run", "", 1, ["tokyo"], 4711, ["tokyo"], ["tokyo"], 0)
 TRAINING = (
     STARTED,
@@ -198,3 +201,25 @@ def test_a_restart_at_step_0_shows_no_loss_and_no_waiting_of_the_earlier_attempt
     with lock_folder(tmp_path, "node"):
         text = shown(tmp_path)
     assert "waiting 4%" in text and "of the time" not in text
+
+
+@pytest.mark.parametrize("events", [[], [PACE]])
+def test_a_frozen_node_blames_nobody_and_has_no_speed(tmp_path: Path, events: list[Event]) -> None:
+    write(tmp_path, *TRAINING, *events, ago_s=60.0)
+    with lock_folder(tmp_path, "node"):
+        os.utime(tmp_path / "lock", (NOW_S - 48, NOW_S - 48))
+        text, told = shown(tmp_path), as_json(tmp_path)
+        beat(tmp_path)
+        assert "unresponsive" not in shown(tmp_path)
+    assert text.splitlines()[0] == Naming("berlin", "unresponsive for 0:48")
+    assert "tokyo: connected when" in text and "waits for" not in text and "12.5" not in text
+    assert (told["state"], told["is_blocked"], told["gives_up_in_s"]) == ("unresponsive", False, None)
+
+
+@pytest.mark.parametrize("has_stopped", [False, True])
+def test_cards_that_no_longer_arrive_show_their_age(tmp_path: Path, has_stopped: bool) -> None:
+    card = full_card(write(tmp_path, *TRAINING, PACE, ago_s=60.0), NOW_S - 35)
+    state = write(tmp_path, WaitEnded(100, 30.0, []), *[NodeStopped("berlin", "stopped")] * has_stopped)
+    text = "\n".join(overview_lines(Overview.of("run", ["tokyo"], state, {"tokyo": card}, NOW_S)))
+    assert ("0:35 old" in text, "(last known)" in text) == (has_stopped, has_stopped)
+    assert ("blocked" in text, "waits for" in text) == (not has_stopped, not has_stopped)

@@ -54,7 +54,7 @@ from p2pcodistill.core.node.workers.base import NodeHooks, RankNews, Workers
 from p2pcodistill.core.node.workers.launched import LaunchedWorkers
 from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.core.node.world import World
-from p2pcodistill.core.runfolder import FULL_DISK, KEPT_MODEL_FILE, RunPaths, is_full_disk
+from p2pcodistill.core.runfolder import FULL_DISK, HEARTBEAT_S, KEPT_MODEL_FILE, RunPaths, beat, is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
@@ -344,6 +344,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
                 for pump in (
                     self._pump_transport,
                     self._pump_ticks,
+                    self._keep_beating,
                     self.trust.follow_reloads,
                     self._pump_frames,
                     self._pump_uploads,
@@ -553,6 +554,11 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             await self._site.tick()
             if traffic != (traffic := RunTotals(self.state.num_bytes_sent, self.state.num_bytes_received)):
                 await self._workers.send(traffic)
+
+    async def _keep_beating(self) -> None:
+        while True:
+            beat(self._folder.path)
+            await asyncio.sleep(HEARTBEAT_S)
 
     async def _pump_uploads(self) -> None:
         while True:

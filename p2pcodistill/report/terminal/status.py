@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, is_locked
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, is_locked, last_beat_s
 from p2pcodistill.core.telemetry.state.diagnosis import quarantined_peers, resting_teachers
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.site import ENDED
@@ -43,6 +43,10 @@ from p2pcodistill.report.terminal.progress import (
 )
 from p2pcodistill.report.time_shares import time_in_words
 
+_UNRESPONSIVE_S = 15.0
+"""A node with neither a heartbeat nor an event for so long is taken to be frozen."""
+_WITHOUT_HEARTBEAT = (*ENDED, "waiting", "stopping", "baseline", "own model")
+"""In these states, the lock may be held without a node that serves."""
 _PARTS = ("store", "training")
 """Folders of a run folder whose sizes are told."""
 
@@ -81,6 +85,8 @@ class SiteStatus:
     is_running: bool
     now_s: float
     disk: Disk
+    unresponsive_s: float | None = None
+    """For how long its node has given no sign of life, if the state is `unresponsive`."""
 
     @classmethod
     def read(cls, folder: Path) -> SiteStatus:
@@ -90,7 +96,12 @@ class SiteStatus:
         if not is_running and state.state not in (*ENDED, "waiting"):
             state.state = "killed"
         now_s = max(time.time(), state.time_s) if is_running else state.time_s
-        return cls(folder, state, is_running, now_s, Disk.of(folder))
+        unresponsive_s = None
+        if is_running and state.state not in _WITHOUT_HEARTBEAT:
+            silent_s = now_s - max(last_beat_s(folder), state.time_s)
+            if silent_s >= _UNRESPONSIVE_S:
+                state.state, state.wait, unresponsive_s = "unresponsive", None, silent_s
+        return cls(folder, state, is_running, now_s, Disk.of(folder), unresponsive_s)
 
     def age_s(self, moment_s: float | None) -> float | None:
         """How long ago that was."""
@@ -189,8 +200,13 @@ class SiteStatus:
         }
 
     @property
-    def blocked(self) -> str | None:
-        """The first line of a site that is blocked."""
+    def headline(self) -> str | None:
+        """The first line of a site that is blocked or unresponsive."""
+        if self.unresponsive_s is not None:
+            return (
+                f"{self.state.site} has been unresponsive for {duration(self.unresponsive_s)}: its node may be "
+                "frozen or suspended, and what follows may be out of date"
+            )
         blocked = blocked_in_words(self.state, self.now_s)
         return blocked and f"{self.state.site} is {blocked}"
 
@@ -336,6 +352,7 @@ class SiteStatus:
             connection = "has finished and left"
         elif peer in state.peers.connected | state.peers.last:
             connection = "connected" if self.is_running else "connected until this node ended"
+            connection += "" if self.unresponsive_s is None else " when this node last responded"
         else:
             connection = "not connected"
         return f"{connection}{relay}{silent}{ignored}{measured}"
@@ -378,7 +395,7 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
         if as_json:
             print(json.dumps(status.as_json(), indent=2), file=stream)
             return 0
-        print(status.blocked or status.state.site or folder, file=stream)
+        print(status.headline or status.state.site or folder, file=stream)
         for name, told in status.lines():
             print(
                 _line(name, told, shutil.get_terminal_size().columns if stream.isatty() else None),

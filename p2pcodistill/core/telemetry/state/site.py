@@ -99,6 +99,7 @@ State: TypeAlias = Literal[
     "finished",
     "stopped",
     "killed",
+    "unresponsive",
     "failed",
 ]
 ENDED: frozenset[State] = frozenset({"finished", "stopped", "failed"})
