@@ -25,8 +25,8 @@ _OUTCOMES = {
     "better": "ended better",
     "probably better": "probably ended better",
     "tie": "tied",
-    TOO_FEW_EXAMPLES: f"tied ({TOO_FEW_EXAMPLES})",
-    TOO_FEW_SEEDS: f"tied ({TOO_FEW_SEEDS})",
+    TOO_FEW_EXAMPLES: f"remained inconclusive ({TOO_FEW_EXAMPLES})",
+    TOO_FEW_SEEDS: f"remained inconclusive ({TOO_FEW_SEEDS})",
 }
 
 
@@ -95,7 +95,7 @@ def verdict_table(
 ) -> FittedTable:
     """A row for each entry, with its validation and test metrics. Of more than `max_rows`, those that gain least.
 
-    A table that `has_reasons` gives those for ties, which a terminal has in the sentences below.
+    A table that `has_reasons` gives those for inconclusive results, which a terminal has in the sentences below.
     """
     arms = {entry["arm"] for entry in entries}
     caption = f"Arm: {', '.join(arms)}. " * (len(arms) == 1) + "In parentheses: the local-only baseline."
@@ -107,6 +107,10 @@ def verdict_table(
 
     def cell(ours: float | None, baseline: float | None) -> str:
         return f"{significant_digits(ours)} ({significant_digits(baseline)})"
+
+    def outcome(entry: _Entry) -> str:
+        reason = entry["tie_reason"]
+        return "inconclusive" + f": {reason}" * has_reasons if reason else entry["verdict"]
 
     def logged(name: str) -> list[str]:
         return [cell(of["together"].get(name), of["alone"].get(name)) for of in entries]
@@ -120,10 +124,7 @@ def verdict_table(
         Column("site", [of["site"] for of in entries], is_text=True),
         Column(
             "verdict",
-            [
-                f"tie: {of['tie_reason']}" if has_reasons and of["tie_reason"] else of["verdict"]
-                for of in entries
-            ],
+            [*map(outcome, entries)],
             is_text=True,
         ),
         Column(

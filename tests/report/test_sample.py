@@ -44,11 +44,23 @@ def entry_of(count: int | None, loss: float, seeds: int = 1) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("count", "loss", "verdict", "told", "advice"),
     [
-        (15, 1.3, "tie", "tied (too few validation examples). The validation set has 15 examples", None),
+        (
+            15,
+            1.3,
+            "tie",
+            "remained inconclusive (too few validation examples). The validation set has 15 examples",
+            None,
+        ),
         (15, 9.0, "worse", "15 examples.", "the local-only baseline"),
         (500, 1.3, "worse", "500 examples.", "the local-only baseline"),
-        (15, 0.8, "tie", "tied (too few validation examples). The validation set has 15 examples", None),
-        (500, 0.97, "tie", "tied (too few validation examples)", None),
+        (
+            15,
+            0.8,
+            "tie",
+            "remained inconclusive (too few validation examples). The validation set has 15 examples",
+            None,
+        ),
+        (500, 0.97, "tie", "remained inconclusive (too few validation examples)", None),
         (500, 0.8, "better", "500 examples.", None),
         (10**6, 0.97, "probably better", "With one seed", None),
         (15, 1.0, "tie", "tied. The validation set has 15 examples", None),
@@ -74,9 +86,8 @@ def test_seeds_that_agree_do_not_make_up_for_few_rows() -> None:
         "too few validation examples" in verdict_lines([few])[-1]
         and "too few" not in verdict_lines([many])[-1]
     )
-    assert ["15 examples", "500 examples"] in [
-        [*column.cells] for column in verdict_table([few, many]).columns
-    ]
+    columns = [[*column.cells] for column in verdict_table([few, many]).columns]
+    assert ["15 examples", "500 examples"] in columns and ["inconclusive", "worse"] in columns
 
 
 @pytest.mark.parametrize(

@@ -62,7 +62,7 @@ def screen_of_graphs(summary: Summary, comparison: ArmComparison | None) -> Scre
 
 
 def more_seeds_line(scenario: ScenarioConfig, summary: Summary, folder: Path) -> str | None:
-    """The command that adds seeds to the run in `folder`, if its ranking is provisional or has too few to break a tie."""
+    """The command that adds seeds to the run in `folder`, if its ranking is provisional or has too few to tell."""
     ranking = ranking_of(summary)
     if ranking is None or ranking["best"] is None:
         return None
@@ -74,7 +74,7 @@ def more_seeds_line(scenario: ScenarioConfig, summary: Summary, folder: Path) ->
     if ranking["is_provisional"]:
         purpose, num_new = "To confirm this provisional result", max(1, NUM_SEEDS - len(seeds))
     elif may_help or TOO_FEW_SEEDS in (winner["tie_reason_alone"], *(row["tie_reason"] for row in rows)):
-        purpose, num_new = "To break the tie", len(seeds)
+        purpose, num_new = "To settle what is inconclusive", len(seeds)
     else:
         return None
     trials = folder / SEARCH_FOLDER / SCENARIO_FILE
