@@ -237,8 +237,10 @@ def _against_best(
         }
         for higher, lower in itertools.combinations(ranked, 2)
     }
-    all_differ = all(rows[name]["against_alone"] in ("better", "worse") for name in ranked)
-    alpha = ALPHA if all_differ else PAIRS_ALPHA
+    # The gate only asks the seeds: the size of the validation set does not enter a verdict between arms.
+    gates = {name: Paired(_against_baseline(sites).losses) for name, sites in ranked.items()}
+    tested = verdicts(gates, num_arms=len(ranked) + 1, alpha=BASELINE_ALPHA)
+    alpha = ALPHA if all(each.outcome in ("better", "worse") for each in tested.values()) else PAIRS_ALPHA
     of_means = verdicts(
         {pair: Paired(_mean_losses(of.values())) for pair, of in pairs.items()},
         num_arms=len(ranked),

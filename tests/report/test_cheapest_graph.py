@@ -163,3 +163,13 @@ def test_no_graph_is_named_before_all_have_finished(has_lone: bool) -> None:
         assert not has_lone
     else:
         assert has_lone and [row["arm"] for row in found["arms"]] == ["full"] and found["cheapest"] is None
+
+
+@pytest.mark.parametrize("num_examples", [5, 5000])
+def test_the_size_of_the_validation_set_does_not_enter_a_verdict_between_arms(num_examples: int) -> None:
+    full = runs("full", 2, *[(0.6, 6.0)] * 3)
+    ring = runs("ring", 1, *((loss, 10 * loss) for loss in (0.672, 0.7, 0.728)))
+    for history in (of for arm in (*full, *ring) for of in arm.sites.values()):
+        history.last_evaluation = Evaluated(10, 1.0, 0.0, num_rows=num_examples)
+    ways = [{"arm": arm, "site": site, "verdict": "tie"} for arm in ("full", "ring") for site in "ab"]
+    assert against_best(compared(full, ring, ways=ways)) == ["best", "worse"]
