@@ -77,7 +77,7 @@ def headline(summary: Summary) -> str:
         sentences.append(
             f"Pooling the data gained nothing here{''.join(without)}, so there was no gap to close."
         )
-    return " ".join([*sentences, *_details(summary, with_time=True)])
+    return " ".join([*sentences, *_details(summary, with_time=True), *_over_seeds(summary)])
 
 
 def headline_entries(summary: Summary) -> list[dict[str, Any]]:
@@ -112,9 +112,12 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
             sentences.append(f"Checkpoints were {shown} times smaller than plain 16-bit weights.")
         else:
             sentences.append(f"Checkpoints were {no_smaller(ratio)} plain 16-bit weights.")
-    if (num_seeds := len(summary["by_seed"])) > 1:
-        sentences.append(f"Each result is the mean of {num_seeds} seeds, ± half their range.")
     return sentences
+
+
+def _over_seeds(summary: Summary) -> list[str]:
+    num_seeds = len(summary["by_seed"])
+    return [f"Each result is the mean of {num_seeds} seeds, ± half their range."] if num_seeds > 1 else []
 
 
 def _who(kind: Kind, summary: Summary) -> str:
@@ -240,11 +243,15 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     caption = headline(summary)
     if follows_story:
         gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
-        caption = " ".join([*gap, *_details(summary, with_time=False)])
+        sentences = [*gap, *_details(summary, with_time=False)]
+        has_means = any("±" in sentence for sentence in sentences)  # the rows are of single seeds
+        caption = " ".join([*sentences, *_over_seeds(summary)] if has_means else sentences)
     if summary["is_virtual"] and any(of["time_shares"] and of["num_teacher_swaps"] for of in sites):
         caption = f'{caption} "time lost" is measured on this machine, while "steps/s" is simulated.'.lstrip()
     is_one_fit = summary["is_exact"] and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
+    if "against_alone" in summary and len(made := {of["num_steps"] for of in sites if of["finished"]}) > 1:
+        length = f"{min(made)} to {max(made)} steps"
     shown = site_table(summary, summary["arms"], columns)
     if not summary["is_compared"]:  # a single site has room for a line for each figure
         known = [column for column in columns if column.has_values]

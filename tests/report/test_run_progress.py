@@ -64,6 +64,7 @@ def test_sites_of_unequal_length_never_get_beyond_the_last_step() -> None:
         pair.advance(site, step, num_steps, 0.0)
         seen.append((pair.step, pair.num_steps))
     assert seen == [(50, 600), (60, 310), (310, 310), (320, 320)]
+    assert pair.step_in_words == " (at 100%)", "no site has 320 steps"
 
 
 def test_the_pace_is_that_of_the_kind_where_one_of_it_has_ended(clock: Clock) -> None:

@@ -60,6 +60,8 @@ class JobProgress:
     @property
     def step_in_words(self) -> str:
         """What follows its title in a list of running jobs. A script need not report its number of steps."""
+        if len({*self._lengths.values()}) > 1:  # no site has the mean number of steps
+            return f" (at {self.share:.0%})"
         if self.num_steps:
             return f" (step {self.step} of {self.num_steps})"
         return f" (step {self.step})" if self.step else ""
