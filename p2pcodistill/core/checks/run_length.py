@@ -21,6 +21,7 @@ class RunLengthCheck(Check):
         self._warn = functools.partial(context.warn, topic="length")
         self._goes_by_progress = context.config.wait_s > 0 or context.config.averaging_share == "auto"
         keyword = "num_tokens" if has_budget else "num_steps"
+        self._unit = "" if has_budget else ". It counts optimizer steps, not epochs"
         self._advice = (
             f"Sites are compared by the planned length, so they learn more if {keyword}= is near the real one"
         )
@@ -37,6 +38,7 @@ class RunLengthCheck(Check):
         elif step > FAR_OFF * length:
             self._warn(
                 f"training has reached step {step}, although {length:.0f} were planned. {self._advice}"
+                + self._unit
             )
 
     def after_training(self, step: int) -> None:

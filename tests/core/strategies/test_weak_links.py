@@ -200,7 +200,7 @@ def test_a_file_that_sets_its_interval_gets_no_early_exchanges() -> None:
 
 def test_a_run_that_goes_on_far_beyond_its_length_is_told_once() -> None:
     [warned] = Run({"a": 25, "b": 25}, plans=0.4).told("a", WorkerWarned)
-    assert "step 16, although 10 were planned" in warned.why
+    assert "step 16, although 10 were planned" in warned.why and "not epochs" in warned.why
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 9.0])
