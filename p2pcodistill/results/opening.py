@@ -45,6 +45,10 @@ def open_result(path: Path, which: str) -> tuple[WeightsFile, WeightsFile | None
             raise RunFolderError(
                 f"the last finish() has left no {found.name}: for the model of an earlier one, give {earlier[-1]}"
             )
+        if below := [Path(*each.relative_to(path).parts[:2]).as_posix() for each in path.glob(f"*/*/{name}")]:
+            raise RunFolderError(
+                f"there is no {found}: give a site's folder below it, such as {some_of(below)}"
+            )
         raise RunFolderError(f"there is no {found}: give the run folder of a finished run {condition}")
     file = WeightsFile(found)
     if which != "kept" and file.header.kind not in ("", which):

@@ -278,3 +278,10 @@ def test_updates_after_the_file_are_told(tmp_path):
     site = Site(tmp_path).train().finish().train(3.0)
     site.codistiller.close()
     assert "lacks the updates" in site.said(WorkerWarned)[-1].why
+
+
+def test_the_folder_of_a_simulation_is_refused_with_those_of_its_sites(tmp_path: Path) -> None:
+    (site := tmp_path / "averaged-seed0" / "big").mkdir(parents=True)
+    (site / "kept-model.safetensors").touch()
+    with pytest.raises(RunFolderError, match="such as 'averaged-seed0/big'"):
+        load_weights(build(), tmp_path)
