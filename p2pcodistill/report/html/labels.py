@@ -37,7 +37,9 @@ def label_ends(axes: Axes, ends: Sequence[LineEnd], height_points: float) -> Non
             arrowprops={
                 "arrowstyle": "-",
                 "color": end.colour,
-                "linewidth": 0.7 if end.step >= axes.get_xlim()[1] else 0,  # no line across the picture
+                "linewidth": 0.7,
+                # Dotted where it crosses the picture, so that it is not taken for the curve.
+                "linestyle": "-" if end.step >= axes.get_xlim()[1] else (0, (1, 4)),
                 "shrinkA": 2,
                 "shrinkB": 1,
                 "relpos": (0, 0.5),

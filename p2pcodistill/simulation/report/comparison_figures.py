@@ -153,7 +153,7 @@ def _draw_line(axes: Axes, line: Sequence[_Mean], look: Look) -> None:
     amounts, means, lows, highs, _ = zip(*line, strict=True)
     starts = [0, *(index for index in range(1, len(line)) if line[index].follows_gap)]
     has_gaps = len(starts) > 1
-    axes.plot(amounts, means, color=look.colour, linestyle=look.line, alpha=0.25 if has_gaps else 1, zorder=3)
+    axes.plot(amounts, means, color=look.colour, linestyle=look.line, alpha=0.45 if has_gaps else 1, zorder=3)
     for start, end in itertools.pairwise([*starts, len(line)]) if has_gaps else ():
         axes.plot(amounts[start:end], means[start:end], color=look.colour, linestyle=look.line, zorder=3)
     axes.fill_between(amounts, lows, highs, color=look.colour, alpha=0.15, linewidth=0)
