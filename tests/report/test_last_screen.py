@@ -80,12 +80,15 @@ def test_a_site_that_has_tied_is_told_why_and_how_to_load_the_lone_model() -> No
     log("averaged", WorkerWarned("the labels differ"))
     *lines, last = screen_of("averaged", SCRIPT).splitlines()
     assert last == "run folder: averaged (for a report: p2pcodistill report averaged)"
-    assert lines[11].startswith("Warning: the link to tokyo is too slow") and lines[:11] == [
+    assert lines[12].startswith("Warning: the link to tokyo is too slow") and [
+        *map(str.rstrip, lines[:12])
+    ] == [
         "",
         "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
         "berlin has averaged with tokyo (9 averaging steps).",
         "Final validation: val_loss 0.3983 (baseline 0.3660).",
-        "Against the local-only baseline, site berlin remained inconclusive (too few validation examples).",
+        "Against the local-only baseline, site berlin remained inconclusive (too few",
+        "validation examples).",
         "The validation set has 200 examples.",
         "The run's model is in averaged/kept-model.safetensors",
         "  p2pcodistill.load_weights(model, 'averaged')",

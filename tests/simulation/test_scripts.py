@@ -41,7 +41,7 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.modes import compare_modes, mode_lines
 from p2pcodistill.report.script_result import pass_on_late_warning, require_result
 from p2pcodistill.report.significance import verdict
-from p2pcodistill.report.table import table
+from p2pcodistill.report.table import table as sites_table
 from p2pcodistill.report.verdict_text import verdict_lines
 from p2pcodistill.results.events import OWN, ModelTested
 from p2pcodistill.simulation.files import NodeFiles, node_files, write_node_files
@@ -548,8 +548,8 @@ def test_the_table_of_sites_claims_no_common_length_and_no_means() -> None:
     summary = json.loads((RUN / "summary.json").read_text())
     for arm in summary["arms"]:
         for site, num_steps in zip(arm["sites"].values(), (300, 48), strict=True):
-            site["num_steps"] = num_steps
-    shown = table(summary, follows_story=True)
+            site |= {"num_steps": num_steps, "num_teacher_swaps": 1}
+    shown = sites_table(summary, follows_story=True)
     assert shown.title.endswith(": 48 to 300 steps") and "±" not in shown.caption
     assert '"time lost" is measured on this machine' in shown.caption
 
