@@ -143,6 +143,8 @@ class SiteHistory:
     """Seconds that the training thread spent in exchange, across restarts."""
     duration_s: float = 0.0
     """Seconds of training, including `exchange_s`, but not the wait for the teachers' last weights."""
+    whole_duration_s: float = 0.0
+    """The same with all waiting, once training has ended."""
     finished: bool = False
     """Training recorded its end, and was not stopped early. See also `reached_end`."""
     start: StartFingerprinted | None = None
@@ -340,6 +342,7 @@ class SiteHistory:
     def _end(self, event: TrainingEnded, *, num_new_steps: int, waited_s: float) -> None:
         self.num_steps = event.step
         self.finished = event.finished
+        self.whole_duration_s = max(event.duration_s, self.duration_s)
         # The loop's own totals also cover what came after the last measurement. They are smaller only if an earlier launch
         # of the group is missing from them.
         if event.duration_s - waited_s > self.duration_s:

@@ -301,7 +301,7 @@ def _results(runs: Sequence[ArmResult], metric: str | None, is_virtual: bool) ->
 
     def seconds_of(run: SiteHistory) -> float:
         # In virtual time, a script's totals include real processor time.
-        return run.duration_s if is_virtual else run.state.times.total_s or run.duration_s
+        return run.whole_duration_s if is_virtual else run.state.times.total_s or run.duration_s
 
     seconds = [max(map(seconds_of, of), default=0.0) for of in ended]
     return {

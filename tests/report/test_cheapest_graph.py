@@ -12,7 +12,7 @@ import pytest
 from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.core.telemetry.training_events import Evaluated, TimeSpent, TrainingEnded, TrainingStarted
 from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.graphs import compare_graphs, graph_lines
@@ -173,3 +173,10 @@ def test_the_size_of_the_validation_set_does_not_enter_a_verdict_between_arms(nu
         history.last_evaluation = Evaluated(10, 1.0, 0.0, num_rows=num_examples)
     ways = [{"arm": arm, "site": site, "verdict": "tie"} for arm in ("full", "ring") for site in "ab"]
     assert against_best(compared(full, ring, ways=ways)) == ["best", "worse"]
+
+
+@pytest.mark.parametrize(("is_virtual", "seconds"), [(True, 6.0), (False, 9.0)])
+def test_the_time_of_a_graph_has_no_processor_time_in_virtual_time(is_virtual: bool, seconds: float) -> None:
+    (ring,) = runs("ring", 1, (0.8, 8.0))
+    ring.sites["b"].state.times.update(TimeSpent(10, 4.0, 0.0, 0.0, 5.0, 0.0), 0.0)
+    assert compared([ring], is_virtual=is_virtual)["arms"][0]["seconds"] == seconds

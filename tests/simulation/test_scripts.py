@@ -535,7 +535,7 @@ def test_in_virtual_time_simulated_time_and_then_bytes_break_a_tie(
     simulated_s: float, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries, arms = compared(dear=((0.5,), spent(11)), cheap=((0.51,), spent(99)))
-    for name, by_loss in {"duration_s": {0.51: simulated_s}, "num_bytes_sent": {0.51: 10}}.items():
+    for name, by_loss in {"whole_duration_s": {0.51: simulated_s}, "num_bytes_sent": {0.51: 10}}.items():
         monkeypatch.setattr(
             SiteHistory, name, property(lambda run, of=by_loss: of.get(run.final_val_loss, 40))
         )
