@@ -548,7 +548,7 @@ def test_the_table_of_sites_claims_no_common_length_and_no_means() -> None:
     summary = json.loads((RUN / "summary.json").read_text())
     for arm in summary["arms"]:
         for site, num_steps in zip(arm["sites"].values(), (300, 48), strict=True):
-            site |= {"num_steps": num_steps, "num_teacher_swaps": 1}
+            site |= {"num_steps": num_steps, "num_teacher_swaps": 1, "time_shares": {"training": 0.5}}
     shown = sites_table(summary, follows_story=True)
     assert shown.title.endswith(": 48 to 300 steps") and "±" not in shown.caption
     assert '"time lost" is measured on this machine' in shown.caption
