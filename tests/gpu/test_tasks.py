@@ -131,7 +131,7 @@ def test_no_task_is_left_out():
     "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
 )
 def test_two_sites_codistil(case, sites, tmp_path, monkeypatch):
-    weigh = fit.weigh  # no teacher is to rest
+    weigh = fit.select_teacher_weights  # no teacher is to rest
     monkeypatch.setattr(
         fit, "select_teacher_weights", lambda *args, **kwargs: dict.fromkeys(weigh(*args, **kwargs), 1.0)
     )

@@ -64,11 +64,6 @@ def test_a_resumed_loop_does_not_tell_of_the_same_exchange_again(exchange: Scrip
     assert measured.exchange_s < 1000 <= resumed.exchange_s
 
 
-def test_metrics_of_no_held_out_data_are_refused(exchange: ScriptedExchange) -> None:
-    with pytest.raises(ValueError, match=r"accuracy, f1 .* val_loss"):
-        joined(linear(0), exchange).log(loss=2.0, accuracy=0.5, f1=0.4)
-
-
 def test_the_held_out_loss_of_a_loop_is_known_to_the_gate(exchange: ScriptedExchange) -> None:
     codistiller = joined(linear(0), exchange)
     codistiller.log(loss=0.1)

@@ -448,7 +448,7 @@ def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_or_beg
 
 
 def test_sixteen_models_are_read_a_piece_at_a_time(tmp_path, monkeypatch):
-    names, alive, counts, read = "abcdefghijklmnop", weakref.WeakSet(), [], weights.stored
+    names, alive, counts, read = "abcdefghijklmnop", weakref.WeakSet(), [], weights.file_backed
 
     def counting(*arguments):
         whole = read(*arguments)
