@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from core.codistill.scripted import ScriptedExchange
 from core.strategies.test_waiting import WAIT_S, Run
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -35,6 +35,7 @@ def least_gap(steps: list[int]) -> int:
     ),
     owed=st.sets(st.integers(1, 200)),
 )
+@example(length=5, keys={}, owed=set())
 def test_the_clock_keeps_its_distance_and_drops_no_exchange(
     length: int, keys: dict[str, Any], owed: set[int]
 ) -> None:
@@ -47,8 +48,11 @@ def test_the_clock_keeps_its_distance_and_drops_no_exchange(
             steps.append(step)
     least = min(4, config.exchange_interval_steps)
     assert least_gap(steps) >= least
-    if first := clock.burn_in_steps(0) or config.wait_s:
-        assert steps[0] == max(least, clock.burn_in_steps(0)), first
+    if clock.burn_in_steps(0) or config.wait_s:
+        due = max(least, clock.burn_in_steps(0))
+        assert steps[0] == (length if 0 < length - due < least else due), (
+            "the last one needs its updates, too"
+        )
 
 
 @pytest.mark.parametrize(

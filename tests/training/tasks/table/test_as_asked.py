@@ -157,7 +157,7 @@ def test_new_writes_the_choice_of_thresholds_and_a_site_is_told_and_may_be_stric
     [
         (
             "README.md",
-            "totals can reveal a person, as when two runs differ by one row. Only differential privacy",
+            "sums can reveal a person, as when two runs differ by one record. Only differential privacy",
         ),
         ("docs/explanations/what-leaves-a-site.md", NO_GUARANTEE),
     ],
