@@ -14,6 +14,7 @@ import zmq
 from children.processor import hide_bfloat16
 from helpers import durations, forking, isolation, patience, ports, variants
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from p2pcodistill.core import diagnostics
 
@@ -23,9 +24,13 @@ if TYPE_CHECKING:
 _ISOLATION = None if "PYTEST_XDIST_WORKER" in os.environ else isolation.Isolation()
 hide_bfloat16()
 
-# A busy machine must not fail a test.
-settings.register_profile("p2pcodistill", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Neither a busy machine nor chance may fail a test. `--hypothesis-profile=default` draws new examples.
+settings.register_profile(
+    "p2pcodistill", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("p2pcodistill")
+# Hypothesis also draws the constants of whichever of our modules a worker has imported, which no seed controls.
+providers._get_local_constants = lambda: providers._local_constants
 
 
 @pytest.hookimpl(wrapper=True)
