@@ -96,4 +96,4 @@ def model_in_words(kind: str, owner: str) -> str:
     """As the site that tests it calls it."""
     if kind == MEMBER:
         return f"the model of {owner}"
-    return {OWN: "its kept model", LONE: "its lone model"}.get(kind, f"the {kind} model")
+    return {OWN: "its kept model", LONE: "its local-only baseline"}.get(kind, f"the {kind} model")

@@ -42,6 +42,6 @@ def test_each_help_fits_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
         (parser.prog, line)
         for parser in with_all_below(_parser())
         for line in parser.format_help().partition("\n\n")[2].splitlines()  # argparse lays out the usage
-        if len(line) > 80 and parser.prog != "p2pcodistill simulate"
+        if len(line) > 80
     ]
     assert too_wide == []

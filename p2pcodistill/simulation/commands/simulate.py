@@ -25,27 +25,31 @@ from p2pcodistill.errors import ConfigError
 
 _EPILOG = """\
 examples:
-  p2pcodistill simulate train.py --sites 3 --topology ring -- --data part{number}.csv
-  p2pcodistill simulate train.py --sites 64 --topology ring exponential --average
-  p2pcodistill simulate train.py --step-time 0.5 --bandwidth-mbit 20 --seeds 0 1 2
+  p2pcodistill simulate train.py --sites 3 -- --data part{number}.csv
+  p2pcodistill simulate train.py --sites 64 --topology ring star --average
+  p2pcodistill simulate train.py --step-time 0.5 --bandwidth-mbit 20
   p2pcodistill simulate -m lab.train --real-nodes --outer-optimizer orthogonal
   p2pcodistill simulate pair --data corpus/
   p2pcodistill simulate --resume latest
 
-A script runs in three training modes (codistillation, averaging, and a global model
-with the outer optimizer orthogonal), and as a local-only baseline at each site. A
-flag for one mode leaves out the others. In the script's arguments, {name}, {number},
-{num_sites}, {seed} and {folder} are replaced with each site's values.
+A script runs in three training modes (codistillation, averaging, and a global
+model with the outer optimizer orthogonal), and as a local-only baseline at
+each site. A flag for one mode leaves out the others. In the script's
+arguments, {name}, {number}, {num_sites}, {seed} and {folder} are replaced with
+each site's values.
 
-Scripts run in virtual time: steps and links follow a simulated clock, so results do
-not depend on this machine's speed. Only the columns "rel. time" and "time lost" are
-measured here, and decide nothing. Sites with several ranks run on real nodes.
+Scripts run in virtual time: steps and links follow a simulated clock, so
+results do not depend on this machine's speed. Only the columns "rel. time" and
+"time lost" are measured here, and decide nothing. Sites with several ranks run
+on real nodes.
 
-Several graphs are compared in one training mode, by default codistillation, against
-one baseline. The graph pair divides an even number of sites into separate pairs.
+Several graphs are compared in one training mode, by default codistillation,
+against one baseline. The graph pair divides an even number of sites into
+separate pairs.
 
---resume continues a stopped simulation, and keeps the runs that had finished. If you
-add it to a corrected command, only the arms that have changed run again.
+--resume continues a stopped simulation, and keeps the runs that had finished.
+If you add it to a corrected command, only the arms that have changed run
+again.
 """
 _FOR_SCRIPTS = {
     "arguments": "group.script_arguments",
