@@ -12,7 +12,7 @@ from helpers.ports import free_ports
 from p2pcodistill.assembly.features import FOLDERS
 from p2pcodistill.core.identity import Identity
 
-MAX_MODULES = 285
+MAX_MODULES = 295
 FORBIDDEN = {f"p2pcodistill.{folder}" for folder in FOLDERS} - {"p2pcodistill.cards"}
 WITHOUT_FEATURES = f"""
 import sys

@@ -70,7 +70,7 @@ class ArmConfig(StrictModel):
     trains on its own data; with `training.average_decay`, its averaged weights are evaluated. `pooled`: one site with the
     data of all. `synchronous`: one model; each step takes the mean gradient of all workers and waits for the slowest.
     `asynchronous`: one model on a parameter server; workers compute gradients with the weights that they fetched last.
-    `ensemble`: the mean prediction of lone models, evaluated during their training. `two-phase`: first an ensemble, for
+    `ensemble`: the mean prediction of local-only models, evaluated during training. `two-phase`: first an ensemble, for
     `teacher_steps`; then a student of it at the first site. `fedavg`: local steps, then all models are averaged. `diloco`:
     the same with an outer optimizer, except for the last round. `gossip-averaging`: local steps, then each site averages
     with its neighbours (D-PSGD), and is evaluated by itself.
