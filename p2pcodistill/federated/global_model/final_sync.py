@@ -96,7 +96,7 @@ class FinalSync:
         """The node of a job refuses a frame for which its own disk has no room."""
         member = self._member
         due_s = self._told_s + STORED_WAIT_S + member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S
-        return now_s > due_s and not self._publisher.is_stored
+        return now_s > due_s and bool(member.roster.others) and not self._publisher.is_stored
 
     def _patience_s(self, result: FinalModel) -> float:
         """How long it is worth waiting for the others to confirm `result`."""
@@ -129,11 +129,12 @@ class FinalSync:
         """Whether this site's contribution is what its frames decode to."""
         member = self._member
         if not (self._has_sent or self._publisher.take_sent()):
-            overdue_s = now_s - self._begun_s - STORED_WAIT_S
-            is_encoded = overdue_s >= 0 and self._publisher.take_encoded()
-            if not is_encoded and overdue_s < member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S:
-                return False
-            self._is_sent_in_doubt = not is_encoded
+            if member.roster.others:  # only they have to add up the same bits
+                overdue_s = now_s - self._begun_s - STORED_WAIT_S
+                is_encoded = overdue_s >= 0 and self._publisher.take_encoded()
+                if not is_encoded and overdue_s < member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S:
+                    return False
+                self._is_sent_in_doubt = not is_encoded
             self._publisher.repeat()
             member.steps.apply(member.roster.site, member.own)
         self._has_sent = True
