@@ -98,6 +98,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "core/node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
             "cards/service.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
+            "report/terminal/live.py": 1,  # for how long a site has been blocked is only shown
             "consortium/study/report/results.py": 1,  # the age of a card, as there
             "report/outgoing.py": 1,  # only shows the times of events
             "federated/global_model/commands.py": 1,  # likewise
