@@ -48,10 +48,10 @@ reproduce: $(READY) ## run the scenarios of simulations/RESULTS.md; takes hours,
 	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
-test: $(TEST_READY) ## the quick tests, and real nodes in each way: five to eight minutes on two cores
+test: $(TEST_READY) ## the quick tests, and real nodes in each training mode: five to eight minutes on two cores
 	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
-test-all: $(TEST_READY) ## all tests but the drills of make soak: up to 75 minutes on two busy cores
+test-all: $(TEST_READY) ## all tests but the drills of make soak: about an hour on two cores
 	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
 
 test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
@@ -60,7 +60,7 @@ test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
 	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers)[= ]'
 	$(MAKE) test-all VENV=$(NEWEST) PINS=
 
-test-oldest: $(OLDEST)/constraints.txt ## real nodes in each way, and torchtitan 0.4.0, with Python 3.14 and the lower bounds of pyproject.toml, in .venv-oldest
+test-oldest: $(OLDEST)/constraints.txt ## real nodes in each training mode, and torchtitan 0.4.0, with Python 3.14 and the lower bounds of pyproject.toml, in .venv-oldest
 	$(MAKE) $(OLDEST)/newest-torchtitan/.ready VENV=$(OLDEST) PYTHON="$(OLDEST_PYTHON)" PINS="--constraint $<" \
 	  LINK_FROM=$(if $(wildcard $(TEST_READY)),$(VENV))
 	$(OLDEST)/bin/python -m pytest -n 2 --dist loadfile -m "smoke or oldest" $$(grep -rlE --include 'test_*.py' 'mark\.(smoke|oldest)' tests) $(ARGS)
