@@ -107,12 +107,16 @@ class Codistiller(CoreCodistiller):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A finished codistiller is pickled as an idle one, without the teachers or anything else of the run."""
-        if self._finished_in is None and not self.validations.is_closed:
+        if self._loop_end.finished_in is None and not self.validations.is_closed:
             raise TypeError(
                 "a codistiller can only be pickled after finish(): until then, keep it out of what is saved, and save "
                 "its state_dict()"
             )
         return idle_codistiller, (), {"_num_steps": self._num_steps, "_finished_in": 0}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        """Users' pickles have these keys."""
+        self._num_steps, self._loop_end.finished_in = state["_num_steps"], state["_finished_in"]
 
     @property
     def tested(self) -> list[ModelTested]:
@@ -128,10 +132,6 @@ class Codistiller(CoreCodistiller):
         """Whether this site only tests the other sites' models. Its script should then call `finish` right after
         `join`."""
         return self._cross_site is not None and self._cross_site.only_tests
-
-    @property
-    def _owes_steps(self) -> bool:
-        return super()._owes_steps and not self.only_tests
 
     @property
     def _may_only_teach(self) -> bool:
@@ -228,7 +228,12 @@ class Codistiller(CoreCodistiller):
                 "this site has only_tests, and trains nothing: if p2pcodistill.site().only_tests, let the script call "
                 "p2pcodistill.join(model, test=...).finish() in place of its training"
             )
-        if method == "step" and self.has_global_model and self._finished_in and not self.stop_requested:
+        if (
+            method == "step"
+            and self._loop_end.finished_in
+            and self.has_global_model
+            and not self.stop_requested
+        ):
             raise ConfigError(
                 "the script trains on after finish(), which has fixed the global model of all members: call finish() once, "
                 "after the last step. To go on from that model in a second stage, all sites run `p2pcodistill continue "

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import os
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -25,7 +24,8 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checks.registry import checks_of_training
 from p2pcodistill.core.codistill.finalization import Finalizer, FinalModelHandler
-from p2pcodistill.core.codistill.loop_errors import LoopError, LoopErrors
+from p2pcodistill.core.codistill.loop_end import LoopEnd
+from p2pcodistill.core.codistill.loop_errors import LoopErrors
 from p2pcodistill.core.codistill.metrics import MetricsCollector
 from p2pcodistill.core.codistill.reporter import StepReporter
 from p2pcodistill.core.codistill.schedule import Schedule, follower_of
@@ -43,7 +43,7 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, LoopEnded, MetricsLogged, StepsCounted
+from p2pcodistill.core.telemetry.training_events import Evaluated, MetricsLogged, StepsCounted
 from p2pcodistill.errors import ConfigError
 
 POLL_S = 0.01
@@ -69,11 +69,8 @@ class CoreCodistiller:
         self._num_steps = 0
         self._metrics = MetricsCollector(given.exchange)
         self._has_ended = False
-        self._failure: LoopError | None = None
         self.loop_errors = LoopErrors()
         """For `join`: finds the exception that has ended the loop."""
-        self._pid = os.getpid()
-        self._finished_in: int | None = None  # the process that has called `finish`
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
@@ -102,17 +99,27 @@ class CoreCodistiller:
         )
         self.write_retries = WriteRetries(context.warn, self.hears_stop, given.sleep)
         """For trainers: repeats writes that fail at the end."""
+        conclusion = self._make_conclusion()
         self.ending = Finalizer(
             context,
             self._collaboration,
             self._strategies,
             self.validations,
             self._publish,
-            self._make_conclusion(),
+            conclusion,
             is_connected=self.is_connected,
             is_compared=self._is_compared,
         )
         """For trainers: what `finish` goes through."""
+        self._loop_end = LoopEnd(
+            parts,
+            self.loop_errors,
+            self.ending,
+            self.validations,
+            self.write_retries,
+            has_to_train=self.is_connected and not conclusion.only_tests,
+            may_only_teach=self._may_only_teach,
+        )
         self._collaboration.before_replacing = self.ending.save_replaced
         self._resuming = StateDictHandler(
             given.run, self._ranks, self._collaboration, self.ending, self._strategies, given.strategies
@@ -120,12 +127,14 @@ class CoreCodistiller:
         self._note_progress()
 
     def _note_progress(self, *, is_last: bool = False) -> None:
-        self.ending.note_progress(self._num_steps, self._done_share, is_last=is_last)
+        self.ending.note_progress(
+            self._num_steps, self._loop_end.done_share(self._num_steps), is_last=is_last
+        )
 
     @property
-    def _done_share(self) -> float | None:
-        of_all = self._collaboration.progress
-        return self._progress.known_share(self._num_steps) if of_all is None else of_all
+    def _may_only_teach(self) -> bool:
+        """Whether a `finish` without any update has no other meaning at this site."""
+        return self.is_connected
 
     def _make_conclusion(self) -> FinalModelHandler:
         return FinalModelHandler()
@@ -163,7 +172,7 @@ class CoreCodistiller:
     @property
     def has_budget(self) -> bool:
         """Whether the length of the run is a token budget rather than a number of steps."""
-        return self._collaboration.progress is not None or bool(self._progress.budget_tokens)
+        return self._loop_end.has_budget
 
     @property
     def is_connected(self) -> bool:
@@ -515,26 +524,13 @@ class CoreCodistiller:
         Raises:
             ConfigError: The script has declared a number of steps, but has taken none.
         """
-        if self._failure is not None or (self._loop_error() and not self._collaboration.is_trained):
-            self._failure = self._failure or self._loop_error()
+        if self._loop_end.find_failure(self._num_steps):
             self.close()
             return
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
-        if self._owes_steps:
-            self.wait()  # a global model may have the site's steps already, or no budget left
-            self._stop_vote.poll()
-            if self._owes_steps and not self.is_held:
-                raise ConfigError(
-                    "the script has declared the length of its training, and calls finish() without any step: does its "
-                    "loader have fewer rows than one batch? A site that only teaches passes neither num_steps nor num_tokens"
-                )
-        if not self._num_steps and self._may_only_teach:
-            self._stop_vote.poll()
-            if not self.stop_requested:
-                self.ending.teach_only()
-        self._tell_end_of_loop()
+        self._loop_end.confirm(self._num_steps, self.wait, lambda: self.is_held)
         self.ending.begin(evaluate, self._num_steps, has_trainer=has_trainer)
         try:
             self.wait()
@@ -542,46 +538,13 @@ class CoreCodistiller:
             self.ending.save_after_error(self._num_steps, type(error).__name__)
             raise
         self.context.observer.rest()
-        self._finished_in = os.getpid()
-
-    def _loop_error(self) -> LoopError | None:
-        """The exception that has ended the loop. One that the script has dealt with only counts if steps are missing."""
-        caught = self.loop_errors.caught if self._lacks_steps and not self.stop_requested else None
-        return self.loop_errors.under_way() or caught
-
-    @property
-    def _lacks_steps(self) -> bool:
-        return (share := self._done_share) is not None and share < 1
-
-    def _tell_end_of_loop(self) -> None:
-        if self.write_retries.patience_s and not (self.stop_requested or self.validations.is_closed):
-            self.report(LoopEnded(self._num_steps, self._done_share, self.has_budget))
-
-    @property
-    def _owes_steps(self) -> bool:
-        """Whether the site has declared a length, has made no step, and has no reason for that."""
-        if self._num_steps or not self.is_connected or self.stop_requested:
-            return False
-        is_declared = self.has_budget or self._progress.planned_steps > 0
-        is_declared |= self._progress.has_given_steps and self._may_only_teach
-        return (
-            is_declared
-            and not self._collaboration.published_steps
-            and (self._collaboration.progress or 0) < 1
-        )
-
-    @property
-    def _may_only_teach(self) -> bool:
-        """Whether a `finish` without any update has no other meaning at this site."""
-        return self.is_connected
+        self._loop_end.note_finish()
 
     def close_at_exit(self) -> None:
         """For `atexit`: `close`, if the script has called `finish` or has stopped for SIGTERM, and has not failed since."""
         if hasattr(sys, "last_value"):
             return
-        if self._finished_in == os.getpid() or (
-            preemption.is_signalled() and self.stop_requested and self._pid == os.getpid()
-        ):
+        if self._loop_end.closes_at_exit:
             self.close()
         elif not self.stop_requested:
             self.report(StepsCounted(self._num_steps, 0.0, 0.0, 0.0))
@@ -823,23 +786,7 @@ class CoreCodistiller:
         """
         atexit.unregister(self.close_at_exit)
         self._start.stop_watching()
-        error = self._failure or self._loop_error()
-        self.loop_errors.close()
-        has_failed = self._failure is not None or self._owes_steps
-        is_early = self._lacks_steps and not self._collaboration.is_trained
-        if error is not None and (has_failed or is_early or not error.is_clean_exit):
-            has_failed = True
-            self.ending.save_after_error(self._num_steps, error.kind)
-        elif not has_failed and self._finished_in is None:
-            self._tell_end_of_loop()
-        if not self.validations.is_closed:
-            self.ending.leave_loop(has_failed=has_failed)
-        if error is None and not self.stop_requested:
-            self.validations.settle(self._num_steps)
-            if not self.validations.is_closed:
-                for check in self._checks:
-                    check.before_close(self._num_steps)
-        self.validations.is_closed = True
+        has_failed = self._loop_end.close(self._num_steps)
         self._collaboration.close()
         self.context.observer.close()
         self.times.stop(self._num_steps)
