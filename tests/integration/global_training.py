@@ -67,6 +67,8 @@ while codistiller.skip_published_steps() < num_steps:
     loss.backward()
     optimizer.step()
     codistiller.step()
+    if codistiller.num_steps % 2 == rank:  # each rank calls it alone
+        codistiller.metrics()
     if "dies" in sys.argv and codistiller.num_steps == 70 and rank == 0:
         torch.save(
             {"model": inner.state_dict(), "codistiller": codistiller.state_dict()}, folder / "saving.pt"

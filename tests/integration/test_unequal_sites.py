@@ -18,14 +18,17 @@ def loss_of(model, rows):
 held_out, num_steps = torch.randn(200, 8), [300, 120][site.number]
 codistiller = p2pcodistill.join(trained, validate=lambda model: loss_of(model, held_out), num_steps=num_steps)
 torch.manual_seed(10 + rank)
-for _ in range(num_steps):
+for step in range(num_steps):
     model.zero_grad()
     loss_of(trained, torch.randn(16, 8)).backward()
     with torch.no_grad():
         for weight in model.parameters():
             weight -= 0.1 * weight.grad
     codistiller.step()
+    if step % 2 == rank:  # each rank calls it alone
+        codistiller.metrics()
 codistiller.finish()
+(site.folder / f"metrics-{rank}.json").write_text(json.dumps(codistiller.metrics()))
 kept = {"weight": model.weight.tolist(), "pos_weight": model.criterion.pos_weight.item()}
 (site.folder / f"rank-{rank}.json").write_text(json.dumps(kept))
 codistiller.close()
@@ -56,6 +59,9 @@ async def test_a_short_site_waits_for_a_long_one_that_starts_late(sites, monkeyp
         assert site.all("final-mean-tried")[0]["teachers"]
     first, second = (json.loads((lagos.run_folder / f"rank-{rank}.json").read_text()) for rank in (0, 1))
     assert first == second and first["pos_weight"] == 2.0
+    first, second = (json.loads((lagos.run_folder / f"metrics-{rank}.json").read_text()) for rank in (0, 1))
+    assert first["averaging_steps"] == second["averaging_steps"] == len(lagos.all("weights-averaged"))
+    assert first["waiting_seconds"] > 0 and first.keys() - second.keys() <= {"sent_bytes", "received_bytes"}
 
 
 async def test_two_ranks_agree_on_exchanges_that_are_put_off(sites, monkeypatch):
