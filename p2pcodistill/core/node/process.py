@@ -53,7 +53,7 @@ from p2pcodistill.core.node.workers.absent import NoWorkers
 from p2pcodistill.core.node.workers.base import NodeHooks, RankNews, Workers
 from p2pcodistill.core.node.workers.launched import LaunchedWorkers
 from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
-from p2pcodistill.core.node.world import World
+from p2pcodistill.core.node.world import RunningClock, World
 from p2pcodistill.core.runfolder import FULL_DISK, HEARTBEAT_S, KEPT_MODEL_FILE, RunPaths, beat, is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.event import Event
@@ -189,7 +189,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
         )
         world = World(
-            time.monotonic,
+            RunningClock(time.monotonic),
             on_thread,
             self._store,
             self._transport,

@@ -22,6 +22,25 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.transport.base import Sender
 
 MEASURE_INTERVAL_S = 5.0
+MAX_CLOCK_STEP_S = 3.0
+"""A node that runs reads its clock at least once a second."""
+
+
+class RunningClock:
+    """The clock of a real node, which leaves out the time in which the process was stopped, swapped out or blocked.
+
+    The node could neither ask nor listen then, so that time must not count towards any timeout for a peer. The clock follows
+    `monotonic`, but advances by at most MAX_CLOCK_STEP_S between two readings.
+    """
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic, self._read_s, self._skipped_s = monotonic, monotonic(), 0.0
+
+    def __call__(self) -> float:
+        """The time in seconds. Only differences matter."""
+        before_s, self._read_s = self._read_s, self._monotonic()
+        self._skipped_s += max(0.0, self._read_s - before_s - MAX_CLOCK_STEP_S)
+        return self._read_s - self._skipped_s
 
 
 class PendingResult[T](Protocol):

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import signal
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from core.node.worlds import IDENTITIES, KEYS
@@ -12,7 +14,10 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip import finished_run
+from p2pcodistill.core.gossip.events import PayloadReceived, PeerOpened, SendPayload
+from p2pcodistill.core.gossip.protocol import Gossip
 from p2pcodistill.core.gossip.provenance import AttemptStatement
+from p2pcodistill.core.gossip.role import StoredState
 from p2pcodistill.core.group.link_messages import EventHappened
 from p2pcodistill.core.node import http_server, process
 from p2pcodistill.core.node.process import Node, Outcome
@@ -116,3 +121,32 @@ async def test_only_an_end_before_the_stop_finishes_the_run(
         ((_, standing),) = record["attempts"]["own"]
         assert (record["finished_with"] is not None) == has_finished
         assert AttemptStatement.decode(bytes.fromhex(standing)).has_finished == has_finished
+
+
+async def test_a_pause_of_the_node_does_not_count_as_the_silence_of_its_peer(make_node, monkeypatch):
+    clock, suspected = SimpleNamespace(now_s=0.0), []
+    monkeypatch.setattr(process, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+
+    async def run(self):
+        site = node._site
+        role = replace(
+            site.role, name="tokyo", identity=IDENTITIES["tokyo"], teachers=["berlin"], students=["berlin"]
+        )
+        await site.feed(PeerOpened("tokyo"))
+        for action in Gossip(role, StoredState()).handle(PeerOpened("berlin"), 0.0):
+            if isinstance(action, SendPayload):
+                await site.feed(PayloadReceived("tokyo", action.payload))
+        assert node.state.peers.connected == {"tokyo"}
+        for steps_s in ([600.0], [1.0] * 20):
+            for step_s in steps_s:
+                clock.now_s += step_s
+                await site.tick()
+            suspected.append(dict(node.state.peers.suspected))
+        self.stop.press(signal.SIGINT)
+        return False
+
+    monkeypatch.setattr(Workers, "run", run)
+    node = make_node(0.0)
+    await node.run()
+    after_pause, after_silence = suspected
+    assert not after_pause and 15 < after_silence["tokyo"] < 20
