@@ -82,7 +82,9 @@ def mistake(sites, monkeypatch):
 async def test_an_error_after_finish_leaves_the_result_and_only_the_last_lines_run_again(sites, mistake):
     mistake.write_text("raises")
     berlin, lagos = sites.make("berlin", "lagos", group={"script": "train.py"}, codistillation=AVERAGING)
-    await sites.start_together(berlin, lagos)
+    await berlin.start()
+    await berlin.until("teachers-awaited")  # it has made its burn-in without a connection
+    await lagos.start()
     assert (await berlin.wait(), await lagos.wait()) == (2, 0), berlin.log() + lagos.log()
     assert "the upload has failed" in berlin.log() and "its result is safe" in berlin.log()
     assert len(berlin.all("group-started")) == 1

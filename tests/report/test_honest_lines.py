@@ -175,6 +175,22 @@ def test_a_site_says_for_how_long_it_had_lost_its_neighbours(events: list[Event]
     assert all(str(share) in told for told in ending.shortfalls)
 
 
+def test_a_neighbour_that_starts_during_burn_in_is_not_missed() -> None:
+    def shortfalls(burn_in_steps: int) -> tuple[str, ...]:
+        node = replace(NODE, burn_in_steps=burn_in_steps)
+        return ending_of(state_of(node, STARTED, at(300), *MET, *AVERAGED, *END)).shortfalls
+
+    assert not shortfalls(300)
+    assert shortfalls(20) == ("it could reach no neighbour in 28% of its steps",)
+
+
+def test_neighbours_are_not_missed_in_steps_that_repeat_a_finished_run() -> None:
+    again = [*MET, *AVERAGED, *END, NODE, replace(STARTED, start_step=500)]
+    assert not ending_of(state_of(*again, at(1000), *END)).shortfalls
+    (told,) = ending_of(state_of(*again, at(2000), replace(END[0], step=2000))).shortfalls
+    assert "in 50% of its steps" in told
+
+
 def test_the_screen_says_so_while_it_lasts() -> None:
     assert "401 steps without any" in screen_of(*MET, at(100), *LOST, at(500))
     assert "without any" not in screen_of(TeachersAwaited(1, RING, "start", 600.0))

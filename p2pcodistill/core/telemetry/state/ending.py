@@ -166,7 +166,7 @@ def _of_exchange(state: CoreState) -> ExchangeOutcome:
             )
         ]
     told = [shortfall.text for shortfall in unlearnt]
-    lone_share = min(1.0, state.num_lone_steps / max(1, state.step))
+    lone_share = min(1.0, state.num_missed_steps / max(1, state.step))
     if lone_share >= _MIN_LONE_SHARE and state.peers.known and not learnt_nothing:
         told.append(f"it could reach no neighbour in {lone_share:.0%} of its steps")
     taught_nothing = bool(state.students) and not state.num_published

@@ -86,3 +86,21 @@ class Peers:
         awaited = [name for name in names if name not in self.finished]
         reached = (self.connected - self.suspected.keys()) | self.relays.keys()
         return bool(awaited) and reached.isdisjoint(awaited)
+
+
+@dataclass(slots=True)
+class OfflineSteps:
+    """Counts the steps that a site makes without a connection to any teacher."""
+
+    _count: int = 0
+    _since: int | None = None
+
+    def update(self, step: int, since: int | None, *, is_start: bool) -> None:
+        """The site is at `step`, and its steps after `since` count; None: it is connected. If this `is_start` of a
+        launch, the site has jumped to that step."""
+        self._count = min(self._count, step) if is_start else self.until(step)
+        self._since = since
+
+    def until(self, step: int) -> int:
+        """The count once the site is at `step`."""
+        return self._count + (0 if self._since is None else max(0, step - self._since))

@@ -39,7 +39,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.core.telemetry.state.fetched import Fetched, note_fetched
-from p2pcodistill.core.telemetry.state.peers import Peers
+from p2pcodistill.core.telemetry.state.peers import OfflineSteps, Peers
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES, Refusals
 from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
@@ -190,8 +190,9 @@ class CoreState:
     """Whether the codistiller tells the steps and the speed of a script."""
     has_checkpoints: bool = False
     """Whether the workers seem to keep training checkpoints."""
-    _num_lone_steps: int = 0
-    _lone_since: int | None = None
+    _offline: OfflineSteps = field(default_factory=OfflineSteps)
+    _missed: OfflineSteps = field(default_factory=OfflineSteps)
+    _finished_step: int = 0
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
@@ -320,15 +321,13 @@ class CoreState:
                 self.scores.logged |= event.metrics
             case _:
                 self.take(event)
-                # A start jumps to its first step, and makes none.
-                self._num_lone_steps = self._lone_steps_until(event)
-                self._lone_since = self.step if self.is_cut_off else None
+                self._count_offline_steps(is_start=isinstance(event, TrainingStarted))
         return event
 
-    def _lone_steps_until(self, event: Event) -> int:
-        if isinstance(event, TrainingStarted):
-            return min(self._num_lone_steps, self.step)
-        return self.num_lone_steps
+    def _count_offline_steps(self, *, is_start: bool) -> None:
+        is_cut_off, first_step = self.is_cut_off, max(self.learning.burn_in_steps, self._finished_step)
+        self._offline.update(self.step, self.step if is_cut_off else None, is_start=is_start)
+        self._missed.update(self.step, max(self.step, first_step) if is_cut_off else None, is_start=is_start)
 
     def as_measured(self, link: LinkMeasured) -> LinkMeasured:
         """`link` without the rates that this site's frames are too small to measure."""
@@ -451,6 +450,8 @@ class CoreState:
                 is_stopping = self.state == "stopping" or not event.finished
                 self.state = "stopping" if is_stopping else "serving" if self.neighbours else "finished"
                 self.step, self.has_finished = event.step, event.finished
+                if event.finished:
+                    self._finished_step = event.step
             case FinalMeanAwaited():
                 self.state = "stopping" if self.state == "stopping" else "averaging"
                 self.mean_awaited = event
@@ -551,8 +552,13 @@ class CoreState:
     @property
     def num_lone_steps(self) -> int:
         """The steps that the site has made while it was cut off."""
-        since = self._lone_since
-        return self._num_lone_steps + (0 if since is None else max(0, self.step - since))
+        return self._offline.until(self.step)
+
+    @property
+    def num_missed_steps(self) -> int:
+        """Those of `num_lone_steps` in which a neighbour would have made a difference. It makes none during burn-in, or
+        while a launch only repeats the steps of a finished run."""
+        return self._missed.until(self.step)
 
     @property
     def staleness_steps(self) -> dict[str, int]:
