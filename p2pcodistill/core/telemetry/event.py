@@ -1,7 +1,8 @@
-"""Events are what a site says about itself, as JSON lines that everything else is derived from.
+"""The base class of *events*, the structured log entries from which all of a site's status and reports are derived.
 
-A node appends every event to `events.jsonl` in its run folder; the live view, the summary and the report read events and
-nothing else. Ranks hand their events to the node over the link, so one file tells the whole story of a site.
+A node appends every event to `events.jsonl` in its run folder, as one line of JSON. The live view, the summary and the
+report read nothing but events. The training ranks send theirs to the node over their link, so one log has all events of a
+site.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""The log that a site's events are written to, and read from while it grows.
+"""A site's event log: appends events to it, rotates its files, and reads it while it grows.
 
-The newest events are in one JSONL file, `events.jsonl`. When that has grown to MAX_FILE_BYTES, it is set aside as
-`events-000001.jsonl`, which is then compressed to `events-000001.jsonl.gz`, and a new one begins. Nothing is ever dropped:
-readers start from the first of these files.
+The newest events are in one JSONL file, `events.jsonl`. At MAX_FILE_BYTES, that file is renamed to `events-000001.jsonl`,
+which is then compressed to `events-000001.jsonl.gz`, and a new one begins. No file is ever deleted: readers start from
+the first one.
 
-A log with a `recap` holds, every RECAP_INTERVAL_BYTES and at the start of each file, an event that sums up everything before
-it. So the present state of a site is known from the end of its log alone.
+A *recap* is an event with a snapshot of the state that all earlier events have led to. A log with a `recap` function
+writes one every RECAP_INTERVAL_BYTES and at the start of each file. So the end of the log suffices to restore a site's
+state.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ _MAX_UNWRITTEN_BYTES = 16 << 20
 class EventLog:
     """Appends events to a log and hands each to subscribers, in order.
 
-    Lines are flushed one by one, so that a reader (the live view of `simulate`, `tail -F`) is never far behind and a killed
-    node loses at most the line being written. Only a log with a `recap` is split into several files. What the disk
-    does not take waits in memory, and goes before the next line.
+    Lines are flushed one by one, so that a reader (the live view of `simulate`, `tail -F`) is never far behind and a
+    killed node loses at most the line being written. Only a log with a `recap` is split into several files. Lines that
+    cannot be written to disk are buffered in memory, up to a limit, and written before the next line.
     """
 
     def __init__(

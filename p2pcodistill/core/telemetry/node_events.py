@@ -1,4 +1,5 @@
-"""Events of a node: itself, its peers and links, the frames that move, its workers."""
+"""The events that a site's node logs: its start and stop, its peers and links, the compressed checkpoints (*frames*) that
+it publishes and downloads, and its training ranks (*workers*)."""
 
 from __future__ import annotations
 
@@ -9,10 +10,9 @@ from p2pcodistill.core.telemetry.event import Event
 
 
 class NodeStarted(Event, name="node-started"):
-    """The node listens. `neighbours` are the members that this site exchanges with: its `teachers` and its `students`, which
-    logs of older versions and simulations without nodes do not tell apart. It learns from the former after `burn_in_steps`.
-    The neighbours of a member that `only_relays` or `only_tests` are all sites that train.
-    """
+    """The node listens. `neighbours` are the members that this site exchanges with: its `teachers` and its `students`,
+    which logs of older versions and simulations without nodes do not distinguish. The site learns from its teachers after
+    `burn_in_steps`. The neighbours of a member that `only_relays` or `only_tests` are all sites that train."""
 
     site: str
     run: str
@@ -40,8 +40,8 @@ class EarlierTrainingFound(Event, name="earlier-training-found"):
 
 
 class StateSaved(Event, name="state-saved"):
-    """Sums up everything before it: the `state` of the site (see state/saving.py) in a `format` that may change with each
-    version. It is there for speed, and says nothing new."""
+    """A snapshot of the site's `state` after all earlier events (see state/saving.py), in a `format` that may change with
+    each release. It only speeds up reading, and has no new information."""
 
     format: int
     state: dict[str, Any]
@@ -63,7 +63,8 @@ class NodeStopping(Event, name="node-stopping"):
 
 
 class ResultFixed(Event, name="result-fixed"):
-    """The script's `finish` is through, and no stop came before. The run has finished, however the script ends."""
+    """The script's `finish` has returned, with no stop request before it. The run has finished, however the script
+    ends."""
 
 
 class NodeStopped(Event, name="node-stopped"):
@@ -81,8 +82,8 @@ class PeerConnected(Event, name="peer-connected"):
 
 
 class PeerDisconnected(Event, name="peer-disconnected"):
-    """The last connection with a neighbour is gone; the transport keeps trying. `has_finished`: the neighbour had said that
-    its training is over, so nothing is amiss."""
+    """The last connection with a neighbour is gone; the transport keeps trying. `has_finished`: the neighbour had
+    reported that its training is over, so this is expected."""
 
     peer: str
     why: str
@@ -90,14 +91,14 @@ class PeerDisconnected(Event, name="peer-disconnected"):
 
 
 class PeerSuspected(Event, name="peer-suspected"):
-    """A neighbour with a session has not answered pings for `silent_s`: others are asked before it."""
+    """A neighbour with a session has not answered pings for `silent_s`: downloads prefer other peers."""
 
     peer: str
     silent_s: float
 
 
 class PeerRecovered(Event, name="peer-recovered"):
-    """A suspected neighbour was heard again, after `silent_s`."""
+    """A suspected neighbour has answered again, after `silent_s`."""
 
     peer: str
     silent_s: float
@@ -144,7 +145,8 @@ class SumServed(Event, name="sum-served"):
 
 
 class SumFetched(Event, name="sum-fetched"):
-    """The site has fetched such a checkpoint from `peer`, because it lacked steps that have been pruned."""
+    """The site has downloaded a checkpoint of the sum of all members' sparse steps from `peer`, because it lacked steps
+    that have been pruned."""
 
     peer: str
     num_bytes: int
@@ -183,8 +185,8 @@ class MembersChanged(Event, name="members-changed"):
 
 
 class TeacherRelayed(Event, name="teacher-relayed"):
-    """This site now hears of the frames of `teacher` through `relay`; None: through nobody. Either it cannot connect to that
-    member, or the two are no neighbours."""
+    """This site now receives the announcements of `teacher` through `relay`; None: it has no relay. Either the site
+    cannot connect to that teacher, or the two are not neighbours."""
 
     teacher: str
     relay: str | None

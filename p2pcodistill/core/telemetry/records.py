@@ -1,7 +1,7 @@
-"""Events as records, and back.
+"""Converts events to *records*, their form in the log and in messages, and parses records back into events.
 
-An event's record is one flat JSON object: `event` (its name), `time_unix_s` (the wall clock of the machine that wrote it;
-informative only, nothing is ordered by it) and the fields of its class.
+A record is one flat JSON object: `event` (the event's name), `time_unix_s` (the wall clock of the machine that wrote it;
+informative only, nothing is ordered by it) and the fields of the event's class.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def to_record(event: Event, *, time_unix_s: float | None = None) -> Record:
 
 
 class EventTypes:
-    """The events that a reader knows: all those that the given modules define.
+    """A registry of the event classes that the given modules define, by which records are parsed and validated.
 
     Args:
         of_training: Modules with events that the ranks of a job may report to their node.

@@ -1,4 +1,5 @@
-"""Events of the ranks: steps, evaluations, teachers, checkpoints."""
+"""The events that a site's training ranks report: steps, evaluations, changes of teachers, averaging steps, waits and
+checkpoints."""
 
 from __future__ import annotations
 
@@ -42,8 +43,8 @@ class RowsCounted(Event, name="rows-counted"):
 
 
 class TrainingStarted(Event, name="training-started"):
-    """Rank 0 is about to take its first step. `num_parameters` counts elements. `start_step` is above 0 after a resume, or
-    if training starts from a teacher's checkpoint. `num_steps` is 0 for a script that has not told `join`, and
+    """Rank 0 is about to take its first step. `num_parameters` counts elements. `start_step` is above 0 after a resume,
+    or if training starts from a teacher's checkpoint. `num_steps` is 0 for a script that has not passed it to `join`, and
     in a run with a budget of tokens."""
 
     start_step: int
@@ -102,9 +103,10 @@ class StepsCounted(Event, name="steps-counted"):
 
 
 class TimeSpent(Event, name="time-spent"):
-    """The seconds of rank 0 since the last such event, or else since its first update, by what they went into.
+    """The seconds of rank 0 since the last such event, or else since its first update, by activity.
 
-    Training is all that the script does itself, including its own validation."""
+    Training is all that the script does itself, including its own validation.
+    """
 
     step: int
     training_s: float
@@ -122,7 +124,7 @@ class Evaluated(Event, name="evaluated"):
     duration_s: float
     metrics: dict[str, float] = field(default_factory=dict)
     num_rows: int | None = None
-    """Of the held-out data; None if the task does not tell."""
+    """Of the held-out data; None if the task does not report it."""
     is_loss: bool | None = None
     """Of a script's figure: whether lower is known to be better, or higher."""
     is_outdated: bool = False
@@ -263,8 +265,8 @@ class TeacherExpired(Event, name="teacher-expired"):
 
 
 class WeightsAveraged(Event, name="weights-averaged"):
-    """After `step` updates, the student's weights moved by `share` of the way towards this version of `teacher`. The losses
-    on local data are those of the mean and of the student before; None without labels."""
+    """After `step` updates, the student's weights moved by `share` of the way towards this version of `teacher`. The
+    losses on local data are those of the averaged weights and of the student before; None without labels."""
 
     step: int
     teacher: str
@@ -278,7 +280,8 @@ class WeightsAveraged(Event, name="weights-averaged"):
 
 
 class TensorsLeftOut(Event, name="tensors-left-out"):
-    """Means leave these tensors as they are. `untrained` and `local` name the first few, and are empty if there are none."""
+    """Averaging leaves these tensors unchanged. `untrained` and `local` name the first few, and are empty if there are
+    none."""
 
     untrained: str
     local: str
@@ -315,9 +318,9 @@ class FinalMeanAwaited(Event, name="final-mean-awaited"):
 
 
 class FinalMeanTried(Event, name="final-mean-tried"):
-    """After the last step, the student tried the mean of its weights and those of `teachers`, and kept it if `is_kept`. The
-    losses are on held-out data: that of the mean, and the student's own; None if no teacher's weights could be used, and
-    then `why` says of each what was wrong."""
+    """After the last step, the student has evaluated the average of its weights and those of `teachers`, and kept it if
+    `is_kept`. The losses are on held-out data: that of the average, and the student's own. They are None if no teacher's
+    weights could be used, and then `why` gives the reason for each teacher."""
 
     step: int
     teachers: list[str]
@@ -399,7 +402,7 @@ class StateKept(Event, name="state-kept"):
 
 class AttemptBegun(Event, name="attempt-begun"):
     """A launch has made its first update: from step 0, unless it `is_resumed`. The `number` of its attempt is the
-    incarnation that began at step 0, or 0 if a checkpoint does not tell. `program` is a digest of the script and its
+    incarnation that began at step 0, or 0 if a checkpoint does not record it. `program` is a digest of the script and its
     arguments."""
 
     number: int

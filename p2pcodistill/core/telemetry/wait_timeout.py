@@ -1,4 +1,5 @@
-"""Keeps the node informed of when a wait for other sites will time out, with few events."""
+"""Reports to the node when the ranks' current wait for other sites will time out. An event is only sent if that deadline
+has moved."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ _TOLERANCE_S = 2.0
 
 
 class TimeoutReporter:
-    """Reports `WaitTimeoutChanged` whenever the deadline differs from the one that the node has."""
+    """Reports `WaitTimeoutChanged` whenever the deadline is more than `_TOLERANCE_S` from the last reported one."""
 
     def __init__(self, report: Callable[[Event], None]) -> None:
         self._report = report

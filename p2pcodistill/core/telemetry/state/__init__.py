@@ -1,1 +1,1 @@
-"""What a site's events say of it. Begin with `site`."""
+"""Derives a site's state from its event log, for the live view, `status` and the node. Begin with `site`."""

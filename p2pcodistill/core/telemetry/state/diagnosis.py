@@ -1,4 +1,5 @@
-"""What follows from the state of a site while it runs. `ending` says what has come of it in the end."""
+"""Queries on a site's state for display: which teachers are still being downloaded or are unused, which peers are
+quarantined, the compression ratio, and whose weights the site has ended with. `ending` diagnoses a finished run."""
 
 from __future__ import annotations
 

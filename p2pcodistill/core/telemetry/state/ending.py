@@ -1,8 +1,9 @@
-"""What came of a site's exchange once its training is over: whom it never learnt from, whom it never taught, and why.
+"""Diagnoses a site's finished run: from which teachers it has never learnt, for which students it has published nothing,
+and why.
 
-An absent peer is not a fault as long as there was somebody to learn from: sites join and leave as they like. The user has to
-correct something if a site has learnt from nobody or taught nobody although it was meant to, or if what keeps a teacher out
-is a setting or a model that does not fit.
+An absent peer is not a fault as long as the site has learnt from another one, since sites may join and leave at any time.
+A *fault* is something that the user has to correct: the site has learnt from nobody or taught nobody although it was
+meant to, or a teacher was excluded by a setting or an incompatible model.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ _MIN_MEAN_WEIGHT = 0.05
 
 @dataclass(frozen=True, slots=True)
 class ExchangeOutcome:
-    """What came of the exchange. `is_fault`: the node ends with the status of what the user has to correct."""
+    """The diagnosis of a finished run, with a sentence for each shortfall. If it `is_fault`, the node exits with the
+    status for errors that the user has to correct."""
 
     shortfalls: tuple[str, ...] = ()
     is_fault: bool = False

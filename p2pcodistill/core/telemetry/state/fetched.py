@@ -1,5 +1,5 @@
-"""What a site's teachers cost it: the frames that it fetched, compared with the checkpoints that it learnt from as raw
-fp16."""
+"""Computes the compression ratio of a site's downloads: the raw fp16 size of the teachers' checkpoints that it has
+loaded, divided by the bytes that it has downloaded."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ _MAX_UNLEARNT = 256
 
 @dataclass(slots=True)
 class Fetched:
-    """What was fetched of one teacher: the bytes of its frames, resent ones included, and how many of its versions were both
-    fetched and learnt from."""
+    """The downloads from one teacher: the bytes of its compressed checkpoints (*frames*), resent ones included, and how
+    many of its versions were both downloaded and loaded."""
 
     num_bytes: int = 0
     num_learnt_versions: int = 0

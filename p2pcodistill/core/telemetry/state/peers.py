@@ -1,4 +1,4 @@
-"""With whom a site is in touch, according to its events."""
+"""Tracks from a site's events which peers are connected, relayed, unresponsive, quarantined or finished."""
 
 from __future__ import annotations
 

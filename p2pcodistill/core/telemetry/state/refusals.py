@@ -1,4 +1,5 @@
-"""What a site has refused: how much, and what of it still matters."""
+"""Counts the connections, messages and checkpoints that a site has refused, and tracks which refusals are still *open*:
+their cause is not known to be resolved."""
 
 from __future__ import annotations
 
@@ -42,7 +43,8 @@ ABSENCES = frozenset({UnansweredError.reason, UnresolvedError.reason})
 
 @dataclass(slots=True)
 class OpenRefusal:
-    """What was refused from `peer` for `reason`; None: from somebody unknown."""
+    """The unresolved refusals of one `peer` for one `reason`, with the last one's message. `peer` is None if it is
+    unknown."""
 
     peer: str | None
     reason: str
@@ -52,7 +54,7 @@ class OpenRefusal:
 
 @dataclass(slots=True)
 class Refusals:
-    """Counts by reason and the last sentence, both of everything and of what still matters."""
+    """A site's refusals: their counts by reason and their last message, both for all of them and for the open ones."""
 
     by_reason: Counter[str] = field(default_factory=Counter)
     last: str | None = None

@@ -1,4 +1,5 @@
-"""A site's state in its own log, so that `status`, and a node that starts again, need not read all of that."""
+"""Saves a snapshot of a site's state as an event in its log, and restores the state from the last snapshot. So `status`
+and a restarted node need not read the whole log."""
 
 from __future__ import annotations
 

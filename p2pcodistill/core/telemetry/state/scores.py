@@ -1,4 +1,4 @@
-"""What a site's events say of how good its model is on its validation data."""
+"""Tracks a site's validation metrics from its events: their latest values, and the learning curve of the main metric."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def figures_of(loss: float | None, metrics: Mapping[str, float | None]) -> dict[
 
 @dataclass(slots=True)
 class ScoreState:
-    """The last evaluation, and those that led to it."""
+    """The metrics of a site's last evaluation, and its learning curve."""
 
     figures: dict[str, float] = field(default_factory=dict)
     """See `figures_of`."""
     num_rows: int | None = None
-    """Of the validation data; None if the training does not tell."""
+    """Of the validation data; None if the training does not report it."""
     curve: list[tuple[int, float]] = field(default_factory=list)
     """Steps and the main metric there, thinned out to `MAX_CURVE_POINTS`."""
     logged: dict[str, float] = field(default_factory=dict)

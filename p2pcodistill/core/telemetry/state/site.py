@@ -1,7 +1,7 @@
-"""One site's state according to its events so far: what the live view, `status` and the node itself know of it.
+"""Folds a site's events into its current state, which the live view, `status` and the node itself read.
 
-`CoreState` folds the events of the core; `diagnosis` and `ending` say what follows from it. A feature adds its fields and
-words in a subclass that extends `take`, and one class inherits from all of these subclasses.
+`CoreState` processes the events of the core; `diagnosis` and `ending` interpret the result. A feature adds its fields and
+display texts in a subclass that extends `take`. `assembly.state.SiteState` inherits from all of these subclasses.
 
 Text that peers may have influenced is stripped of control characters here, before it reaches a screen or a log.
 """
@@ -138,8 +138,8 @@ MIN_MEASURING_BYTES, MIN_MEASURING_S = 256 << 10, 2.0
 
 @dataclass(frozen=True, slots=True)
 class Shortfall:
-    """One thing that did not come about: a sentence that says why, and what to do. `is_fault`: it has to be corrected,
-    whatever else went well."""
+    """One way in which a finished run has fallen short, as a sentence with the cause and the remedy. If it `is_fault`,
+    the user has to correct it, whatever else went well."""
 
     text: str
     is_fault: bool
@@ -187,7 +187,7 @@ class CoreState:
     served_students: set[str] = field(default_factory=set)
     """Those that have had it or finished, in any launch, or beside which the site has trained. They may be gone for good."""
     counts_steps: bool = False
-    """Whether the codistiller tells the steps and the speed of a script."""
+    """Whether the codistiller reports the steps and the speed of a script."""
     has_checkpoints: bool = False
     """Whether the workers seem to keep training checkpoints."""
     _offline: OfflineSteps = field(default_factory=OfflineSteps)

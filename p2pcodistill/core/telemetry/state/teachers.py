@@ -1,4 +1,5 @@
-"""What a site knows of its teachers: the versions that it uses and has heard of, and how long each has taught."""
+"""Tracks each teacher from a site's events: which versions are announced and loaded, why it is excluded, and in how many
+steps the site has distilled from it."""
 
 from __future__ import annotations
 
@@ -55,7 +56,7 @@ _IDLE_WORDS = {
 
 @dataclass(slots=True)
 class TeacherState:
-    """What a site knows of one teacher. Steps are the student's, unless they are part of a version."""
+    """The state of one teacher at a site. Steps are the student's, unless they are part of a version."""
 
     announced: Version | None = None
     """The newest version."""
@@ -65,7 +66,7 @@ class TeacherState:
     in_use_since_s: float | None = None
     """When the version in use was announced here."""
     progress: float | None = None
-    """The fraction of its run from which that version is, if it tells."""
+    """The fraction of its run from which that version is, if the teacher reports it."""
     gated: str | None = None
     """Why the gate keeps it out."""
     is_outdated: bool = False
@@ -75,7 +76,7 @@ class TeacherState:
     is_unmeasured: bool = False
     """Whether it is kept out until its first weight has been fitted."""
     is_waiting: bool = False
-    """Whether it is kept out with all others, until they can pay."""
+    """Whether it is excluded with all other teachers, because distillation has not started yet."""
     is_needless: bool = False
     """Whether that is because the student does not overfit, and no teacher is clearly better."""
     wait_end: int = -1
@@ -199,8 +200,8 @@ class TeacherState:
 
 @dataclass(slots=True)
 class TeacherTracker:
-    """Follows which version of each teacher a site uses, the newest that its origin has announced, and which teachers are
-    kept from teaching."""
+    """Tracks which version of each teacher a site has loaded, the newest one that has been announced, and which teachers
+    are excluded from distillation."""
 
     teachers: dict[str, TeacherState] = field(default_factory=dict)
     step: int = 0
@@ -214,7 +215,7 @@ class TeacherTracker:
     _loaded: set[str] = field(default_factory=set)  # in this launch
     _gated_earlier: set[str] = field(default_factory=set)  # before this launch
     _launch: TeacherTracker | None = None
-    """What this launch alone has counted, until it tells whether it resumes an attempt."""
+    """What this launch alone has counted, until it reports whether it resumes an attempt."""
 
     def of(self, name: str) -> TeacherState:
         """What is known of this teacher."""

@@ -1,5 +1,5 @@
-"""Whether a site is blocked, and how fast it trains, at a given time. `status`, the live view, `/metrics` and the cards all
-ask these two functions, so they agree."""
+"""Derives from a site's state whether it is blocked, and how fast it trains, at a given time. `status`, the live view,
+`/metrics` and the *cards* (the status messages that members send each other) all use these functions, so they agree."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ _MAY_WAIT = frozenset({"starting", "joining", "training", "evaluating", "averagi
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """A field is None if it is unknown. Only a site that is making steps has a speed and a time left."""
+    """A site's training speed, remaining time, and fraction of time spent waiting. A field is None if it is unknown. Only
+    a site that is making steps has a speed and a remaining time."""
 
     waiting_share: float | None = None
     """The fraction of about the last half hour in which training was paused for exchanges or for other sites."""

@@ -1,4 +1,5 @@
-"""What the time of a site's run has gone into, over all launches of its present attempt."""
+"""Breaks a site's run time down by activity, such as training, validation or waiting. It covers all launches since the
+training last began at step 0."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""What adds up across the restarts of a node, which `NodeStarted` marks: bytes, and seconds that it ran."""
+"""Sums a site's network traffic and elapsed time across the restarts of its node, each of which is marked by
+`NodeStarted`."""
 
 from __future__ import annotations
 
@@ -77,7 +78,7 @@ class TrafficTotals:
 class Elapsed:
     """Seconds since the first record, without the pauses in which a simulation was stopped.
 
-    With `counts_pauses` they count: faults took the site away while others went on.
+    With `counts_pauses`, the pauses count, because a fault had stopped this site while the others continued.
     """
 
     def __init__(self, *, counts_pauses: bool = False) -> None:

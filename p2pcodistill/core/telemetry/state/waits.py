@@ -1,4 +1,5 @@
-"""For whom a site waits, why and until when, in the words that its own views and the cards of others share."""
+"""Describes a site's wait for other sites: for which ones, why and until when. Its own views use the same texts as other
+members do for its *card*, the status message that it sends them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
