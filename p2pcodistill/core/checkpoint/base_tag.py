@@ -1,8 +1,9 @@
 """A tag by which sites that fine-tune adapters compare their frozen base model and their adapter settings.
 
-The model's schema already has a digest of the base. But that digest cannot change, and no tensor can be added, without
-invalidating stored checkpoints. So the tag is stored in the lowest byte of the first seven values of the tensor
-`snapshot.START`, far below the tolerance with which initial weights are compared:
+The model's schema (the names, shapes and dtypes of its tensors) already has a digest of the base. But that digest cannot
+change, and no tensor can be added, without invalidating stored checkpoints. So the tag is stored in the lowest byte of
+the first seven values of `snapshot.START`, the fingerprint of the initial weights. That changes them far less than the
+tolerance with which fingerprints are compared:
 
     3 bytes   `_MAGIC`, whose lowest bit says whether the base is in float16
     2 bytes   digest of the settings that decide what adapters compute

@@ -1,9 +1,10 @@
-"""*Logs*: sequences of frames (compressed updates) that are summed, so that no later frame replaces an earlier one. The
-global model publishes its sparse steps in this way.
+"""Append-only *logs* of compressed updates (*frames*). The frames of a log are summed, so no later frame replaces an
+earlier one. The global model publishes its sparse steps in this way.
 
-A log has no keyframes. Instead, a site's ranks periodically store one *checkpoint* of the sum of all logs, and the node
-then prunes the old frames that it covers. So a log may begin anywhere, and a peer that is too far behind only receives
-its tail. The node accepts such a gap. The ranks detect it, and request another site's checkpoint.
+A log has no complete checkpoints (*keyframes*). Instead, a site's ranks periodically store one *checkpoint* of the sum of
+all members' logs, and the node then prunes the old frames that it covers. So a stored log may begin anywhere, and a peer
+that is too far behind only receives its newest versions, the *tail*. The node accepts such a gap. The ranks detect it,
+and request another site's checkpoint.
 
 The store keeps the checkpoint as a series of frames under the site name `CHECKPOINT`, with a `LogCoverage` as its last
 frame. All functions are pure.

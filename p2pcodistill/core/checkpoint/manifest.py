@@ -6,16 +6,20 @@ A manifest's *body* is one msgpack array with its fields in a fixed order, the f
     [2, run, origin, incarnation, step, base_incarnation, base_step, codec,
      schema_hash, num_fp16_bytes, num_bytes, chunk_bytes, digests]
 
-A *keyframe* is a complete checkpoint, and a *delta frame* a difference from an earlier version, its base. Both fields of
-the base are nil for a keyframe. `schema_hash` is 32 bytes, and `digests` is the concatenated BLAKE3 hashes of the chunks,
-in order. The origin signs `SIGNATURE_DOMAIN + body` with its Ed25519 key; the SHA-256 of the body names the frame
-everywhere. What is verified, kept and passed on is the body as received, never a re-encoding of it.
+A version is an `incarnation`, which numbers the launches of the origin's training ranks, and a `step`. A *keyframe* is a
+complete checkpoint, and a *delta frame* a difference from an earlier version, its base. Both fields of the base are nil
+for a keyframe. `schema_hash` is 32 bytes, and `digests` is the concatenated BLAKE3 hashes of the chunks, in order. The
+origin signs `SIGNATURE_DOMAIN + body` with its Ed25519 key; the SHA-256 of the body names the frame everywhere. What is
+verified, kept and passed on is the body as received, never a re-encoding of it.
 
-`codec` is a list of words, separated by spaces. The first names the encoding, for display. A further word may be a
-`FramePart`; `stride=STEPS` if the frames of one training step take up that many step numbers; or `copies=STEP` if the
-frame only repeats what the origin's chain holds at that step of the same incarnation. `log=VERSIONS` marks a frame of a
-`log`, of which a peer that is too far behind receives that many versions. `start=BYTES` marks a keyframe of the origin's
-initial weights, whose footer and tail have that size. A release ignores words that it does not know.
+`codec` is a list of words, separated by spaces. The first names the encoding, for display. A release ignores words
+that it does not know. The further words are:
+
+    fragment, record   a `FramePart`
+    stride=STEPS       the frames of one training step take up that many step numbers
+    copies=STEP        the frame only repeats what the origin's chain holds at that step of the same incarnation
+    log=VERSIONS       the frame is part of a `log`; a peer that is too far behind receives that many of its last versions
+    start=BYTES        the frame is a keyframe of the origin's initial weights, whose footer and tail have that size
 
 The node uses this module, so it treats frames as opaque bytes, and imports neither torch nor numpy.
 """

@@ -1,5 +1,5 @@
-"""An *offer*: the file names of a teacher's downloaded checkpoint. The node makes the offer, rank 0 broadcasts it, and
-every rank reads the files."""
+"""An *offer* lists the files from which a teacher's downloaded checkpoint can be decoded. The node sends it to rank 0,
+which broadcasts it, and every rank reads the files."""
 
 from __future__ import annotations
 

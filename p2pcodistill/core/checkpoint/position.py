@@ -1,8 +1,9 @@
 """How a site that synchronises with its neighbours reports its training progress: a `RunPosition` in each checkpoint, and
 a `ProgressReport` between checkpoints.
 
-A position is sent as the tensor `METADATA`, which is not part of the model's schema. That tensor also marks the
-checkpoints of a site whose script has rolled its weights back, with or without a position.
+A position is sent as the tensor `METADATA`, which is not part of the model's schema. If the site's script has rolled its
+weights back, that tensor also has a mark that says so. A site that sends no position then sends the tensor for the mark
+alone.
 """
 
 from __future__ import annotations

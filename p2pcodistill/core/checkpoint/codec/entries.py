@@ -1,9 +1,10 @@
 """The metadata of each tensor in a compressed checkpoint (*frame*), and the rule for which tensors are compressed
 together. Implements part of FORMAT.md.
 
-Small tensors of a delta frame are *joined*: an entropy coder's tables and a chunk's header cost as much for a few hundred
-numbers as for a million, so tensors with the same encoding and wire dtype are concatenated. Which ones are joined follows
-from the entries alone, and both sides compute it with the same function.
+Small tensors of a delta frame are *joined*: those with the same encoding and *wire dtype*, the dtype in which they are
+sent, are concatenated. That is because an entropy coder's tables and a Blosc2 header cost as much for a few hundred
+numbers as for a million. Which ones are joined follows from the entries alone, and both sides compute it with the same
+function.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""The jobs that encode tensors into the pieces of a compressed checkpoint, one function for each encoding. All but those
-for few-bit codes also update the encoder's copy of the receivers' weights (the *reference*)."""
+"""Encodes tensors into *pieces*, the byte strings that make up the body of a compressed checkpoint. Each encoding has a
+function that returns its jobs for the codec's `threads`. All jobs but those for few-bit codes also update the encoder's
+copy of the receivers' weights (the *reference*)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The store of a site's compressed checkpoints (*frames*): content-addressed, atomic, crash-safe and bounded in size.
-`Store` decides what is kept, on any backend (`medium`); `FrameStore` is the store of a real site, in a folder:
+`Store` decides what is kept, on any `backend`; `FrameStore` is the store of a real site, in a folder:
 
-    site.json     the site's incarnation, and the schema hash pinned for each origin (see `site_record`)
+    site.json     the site's launch number, and the schema hash pinned for each publishing site (see `site_record`)
     manifests/    the signed description of every frame
     frames/       complete frames, and those being fetched (see `frame_files`)
 
@@ -42,7 +42,8 @@ Source = TypeVar("Source")
 
 
 class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it is covariant)
-    """The frames that `site` keeps on `medium`, its own and those of others, and its `record`.
+    """The frames that `site` keeps, its own and those of others, in the storage backend `medium`. `record` is the node's
+    other persistent state.
 
     Every method blocks on the disk. Threads may share a store. Methods that make something durable (`adopt`, `begin`,
     `complete`) run one at a time, and wait while the process cannot open more files; meanwhile, only `abandon` and
