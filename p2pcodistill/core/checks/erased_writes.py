@@ -1,7 +1,7 @@
-"""Detects hidden master weights by their effect: the next update erases what averaging or the global model has written
-into the model.
+"""Detects that a script keeps master copies of the weights where this library cannot see them. Its next update then
+erases what averaging or the global model has written into the model.
 
-A sample of a weight is taken after each update, and again after the codistiller's part of the step. The weights are only
+A weight is sampled after each update, and again after `Codistiller.step` has made its own changes. The weights are only
 read, so nothing is detected before the site's first exchange. This is a warning and not an error, because a solver that
 recomputes the site's optimum in each update looks the same. So does an occasional large step of plain SGD. Therefore the
 warning needs several erased writes, and few that have persisted.

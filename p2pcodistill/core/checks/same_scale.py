@@ -1,8 +1,9 @@
 """Checks that the teachers' logits have the same scale as those passed to `Codistiller.loss`, after the loop's own
 post-processing has been applied to them (`teachers.logit_postprocessing`).
 
-In the first updates, the student runs once more as a teacher would, but with batch statistics. That reveals a factor that
-the autograd graph does not show: one in compiled code, beside `HeadLogits`, or after a model that is called in parts.
+In the first updates, the student runs once more as a teacher would, but with batch statistics. Comparing the two results
+reveals a scale factor that the autograd graph does not show: if it is applied in compiled code, if the script passes
+`HeadLogits`, or if it calls the model's submodules instead of the model.
 
 Whether this pass is needed depends on the batch, and it may contain collectives, such as those of `SyncBatchNorm`. So
 with several ranks, it is deferred until after the update, and runs if all of them need it.

@@ -1,5 +1,5 @@
-"""*Candidates* are downloaded checkpoints of neighbours that are not loaded yet. Each rank decodes one, the ranks vote on
-it, and it is then loaded as a teacher or refused."""
+"""*Candidates* are downloaded checkpoints of neighbours that are not loaded yet, at most one for each neighbour. All
+ranks decode a candidate and vote on it, and it is then loaded as a teacher or refused."""
 
 from __future__ import annotations
 

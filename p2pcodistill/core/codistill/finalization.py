@@ -1,13 +1,14 @@
-"""The sequence that all ranks run together after the last update of any training loop:
+"""Selects, saves and tests a site's final model, the *kept model*. All ranks run this sequence, the *ending*, together
+after the last update of any training loop:
 
-    choose   publish, wait for the other sites, combine, record the loss, (a trainer saves), publish the kept model
+    choose   publish the last weights, wait for the other sites, and take the global model or try the final average;
+             record the validation loss, let a trainer save the result, and publish the kept model
     write    save the kept model to a file; all later metrics refer to that model
     test     evaluate it, and report the metrics to the node
     finish   the node records that the result is final
 
-This sequence is the *ending*, and the *kept model* is the site's final model. A stop request ends all waiting and
-testing. If the run counts as trained by then (see `run_state`), its model is still written. Trained weights that do not
-become the result are saved under another name.
+A stop request ends all waiting and testing. If the run counts as trained by then (see `run_state`), its model is still
+written. Trained weights that do not become the result are saved under another name.
 """
 
 from __future__ import annotations

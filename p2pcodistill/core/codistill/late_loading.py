@@ -1,7 +1,8 @@
 """Detects weights that a script loads between `join` and its first update, by whatever method.
 
-A loop that never calls `wait` first calls the codistiller after that update. So hooks inspect the weights when the first
-gradient arrives, and before an optimizer steps. They never wait for other ranks, and only copy weights that have changed.
+Unless the loop calls `Codistiller.wait` before it trains, the codistiller's first `step` only comes after that update,
+too late to see the initial weights. So hooks inspect the weights when the first gradient arrives, and before an optimizer
+steps. They never wait for other ranks, and only copy weights that have changed.
 """
 
 from __future__ import annotations

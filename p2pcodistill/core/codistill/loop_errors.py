@@ -1,8 +1,9 @@
 """Finds the exception that has ended a script's training loop.
 
-One that is still propagating, as in a `finally`, is in `sys.exception()`. One that the script has caught and logged
-leaves no trace, and its loop looks as if `break` had ended it. So the `except` clauses around the loop are watched with
-`sys.monitoring`, which costs a script without such clauses nothing, and any other one call for each line of its loop.
+An exception that is still propagating, as in a `finally`, is in `sys.exception()`. One that the script has caught and
+logged leaves no trace, and the loop looks as if `break` had ended it. So the `except` clauses around the loop are watched
+with `sys.monitoring`. A script without such clauses has no overhead, and any other has one callback for each source line
+of its loop.
 """
 
 from __future__ import annotations

@@ -8,7 +8,8 @@ item. So whatever grows during training is wrapped in a tuple, and no key depend
     `_RANK_ZERO`          (entries,) on rank 0 alone, with those that only it has
     fragments, ...        of the global model's vectors; see `federated/global_model/training/saving.py`
 
-DCP refuses a checkpoint that lacks a key, so the two tuples have the names of entries that the states of all releases have.
+DCP refuses a checkpoint that lacks a key, so the two tuples reuse the names of keys that every release has saved. That
+keeps older checkpoints loadable.
 """
 
 from __future__ import annotations

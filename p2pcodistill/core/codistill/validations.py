@@ -1,8 +1,8 @@
 """The record of a script's validation results, which is the only source of its `Evaluated` events.
 
-Each entry has a fingerprint of the weights. So the last validation in the event log can be made that of the model which
-the script keeps, such as its restored best epoch. A script that logs no validation gets a learning curve from the
-`validate` function passed to `join`.
+Each entry has a fingerprint of the weights. If the script keeps earlier weights, such as its restored best epoch, their
+validation is reported again. So the last validation in the event log is that of the kept model. A script that logs no
+validation gets a learning curve from the `validate` function passed to `join`.
 """
 
 from __future__ import annotations

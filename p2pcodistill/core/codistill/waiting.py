@@ -10,8 +10,8 @@ reported its exact progress, and has a checkpoint that is less than an interval 
 reported less progress than its own or, if that reports none, whose checkpoint is more than an interval behind. So the
 site with the least progress never waits.
 
-A site must not time out at those that wait for it. So it publishes at the latest after half of its time limit, and makes
-the few steps that this needs even if it is waiting itself.
+Other sites stop waiting for a site that makes no progress for `wait_s`. So a site publishes at the latest after half of
+its own `wait_s`, and makes the few steps that this needs even if it is waiting itself.
 
 A site that can no longer publish reports that. It is then not waited for, and does not wait either.
 """
