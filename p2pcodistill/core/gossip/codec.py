@@ -1,11 +1,12 @@
 """Serialises and parses the messages of the protocol between nodes.
 
 A message is sent as a payload of one or two parts. The first is a msgpack array `[type code, fields…]` of at most 16 KiB;
-the second, which only some have, is their bulk data, so that it is never copied into or out of a packed array.
+the second, which only some have, is their bulk data, so that it is never copied into or out of a packed array. `messages`
+explains each message and its fields.
 
     code  message   first part                                                              second part
     1     Hello     version, run, members digest, topology digest, incarnation, your incarnation
-    2     Announce  signature, how many more of a path follow (nil: not part of one), all?   manifest
+    2     Announce  signature, frames of the path that follow (nil: no path), has_all        manifest
     3     Want      frame id, ascending chunk indices
     4     Chunk     frame id, chunk index                                                   the chunk
     5     Gone      frame id
@@ -19,7 +20,7 @@ the second, which only some have, is their bulk data, so that it is never copied
     12    Unfollow  origin
     13    Ping      nonce
     14    Pong      nonce
-    15    Ballast   -                                                                        the bytes
+    15    Ballast   -                                                                        filler for a link test
     16    Statement topic, signer, serial number, signature                                 its body
     17    Subscribe topic                                                                   [[signer, serial], ...]
     18    Route     origin, is it slow?, does the sender pass on?

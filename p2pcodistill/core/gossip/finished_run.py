@@ -1,16 +1,20 @@
-"""Detects that a site has already finished this run, so that a second training under the same name does not inherit the
-first.
+"""Detects that a site has already finished this run, so that a second training under the same run name does not inherit
+the first one's weights.
 
-The site's store records it. A site with a new run folder can only detect it from a peer that is still running: the peer
-returns the site's own signed statement that it has finished; or the peer has finished itself, and has checkpoints of the
-site that this folder has never announced, or has training from another folder in its weights. A replacement machine sees
-the same, so the site first looks for such a teacher that is still training, and exchanges nothing meanwhile. A site of
-which no peer has any record is a late joiner.
+The site's store records that it has finished. A site with a new run folder can only detect it from a peer that is still
+running, in one of two ways:
 
-Only the training ranks can determine whether they resume or begin at step 0, so they are the ones that refuse. Until they
-have resumed, the site announces nothing: a peer with a new folder would mistake the old checkpoints for those of the new
-training. Members of a global model do announce, since their ranks need each other's checkpoints to resume, and detect the
-end from their own contribution.
+- The peer returns the site's own signed statement that it has finished.
+- The peer has finished itself, and *remembers* the site: it has checkpoints of the site that this folder has never
+  announced, or its weights contain training from another folder of the site.
+
+The second also happens to a machine that replaces a lost one. So the site first looks for a teacher that remembers it and
+is still training, and exchanges nothing meanwhile. A site that no peer remembers is a late joiner.
+
+Only the training ranks can determine whether they resume or begin at step 0, so they are the ones that refuse to train.
+Until they have resumed, the site announces nothing: a peer with a new folder would mistake the old checkpoints for those
+of the new training. Members of a global model do announce, since their ranks need each other's checkpoints to resume.
+They detect from their own contribution that the run has finished.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ A student sends the receipt once it has nothing more to download from that teach
 announcement, so the receipt means that the checkpoint has arrived, or that it never will because it was refused.
 
 These messages are neither signed nor forwarded, and their state ends with the session. A site only sends them once its
-ranks have asked for that, or if it only teaches.
+ranks have asked for that, or if it trains nothing and only offers a finished model.
 """
 
 from __future__ import annotations

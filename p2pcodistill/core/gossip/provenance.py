@@ -3,7 +3,7 @@
 An *attempt* begins when ranks train from step 0, and continues in every launch that resumes from it. For each member
 whose training has reached the weights, directly or through others, the site keeps a `ProvenanceEntry`. All numbers in it
 are launch numbers (*incarnations*) of that member, so no clocks are compared. A new run folder counts from 1 again, so
-each folder has a random mark, too.
+each folder also has a random id, its *mark*.
 """
 
 from __future__ import annotations

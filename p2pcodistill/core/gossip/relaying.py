@@ -5,6 +5,9 @@ A frame's *origin* is the site that has published it, and its *students* are the
 forwarded to the origin's other students, and to the peers for which this site is a relay. A *path* is a sequence of
 frames that leads from the version that a peer holds to a newer one. An origin's *listeners* are the peers to which this
 site forwards its frames.
+
+A *relay* here is a member that downloads frames and serves them again. A member that only forwards encrypted connections
+is another kind of relay: see `relay_filter`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The initial state of a site's gossip protocol: its role in the run, and the contents of its store."""
+"""The initial state of a site's gossip protocol: its identity, teachers and students (`Role`), and the contents of its
+store (`StoredState`)."""
 
 from __future__ import annotations
 

@@ -1,15 +1,16 @@
 """The wire format between two ZeroMQ transports: one header, which is the first part of every message.
 
-GREET   0x01, version, lane, session id (8 bytes), channel id (8 bytes)      first on every lane, answered in kind
-PICK    0x02                 from the side that picks: the session runs on this channel
-KEEP    0x03                 both sides, on every lane, every `keep_alive_s`
+GREET   0x01, version, lane, session id (8 bytes), channel id (8 bytes)      first on every lane, answered by a GREET
+PICK    0x02                 from the side with the lower key: the session runs on this channel
+KEEP    0x03                 a keep-alive from both sides, on every lane, every `keep_alive_s`
 BYE     0x04                 this channel is out of use; also the answer to whatever comes on such a channel
 DATA    0x05, then 1 to 4 parts: a payload
 RECEIPT 0x06, bytes of bulk payloads received on a stream so far (8 bytes), its number unless 1       on the control lane
 CELL    0x07, then 1 or 2 parts: see `cells`       between a member and a relay, once each has sent the other OFFER
-JOIN    0x08, number of the stream, channel id (8 bytes)      first on every further stream of bulk, answered in kind
+JOIN    0x08, number of the stream, channel id (8 bytes)      first on each further bulk stream, answered by a JOIN
 
-The connections of a channel have numbers: 0 is the control lane, and the streams of the bulk lane count from 1.
+A *channel* is a control connection and one or more bulk connections to a peer; these two kinds are its *lanes* (see
+`channels`). The connections have numbers: 0 is the control lane, and the streams of the bulk lane count from 1.
 
 Two messages are a KEEP with a second part. One is OFFER, with which a session between a member and its relay begins. The
 other has `streams`, the most streams that its sender allows, and how many it wants. The dialling side sends that first.

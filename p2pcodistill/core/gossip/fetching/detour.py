@@ -2,12 +2,12 @@
 the same checkpoints.
 
 A student that measures the origin as slow notifies these peers (`Route`), and they reply with their own measurement.
-Those that forward checkpoints, and deliver fast to this site, are its *helpers*.
+Those that forward checkpoints, and deliver fast to this site, are its *helpers*. Downloading from them is a *detour*.
 
 - If a helper receives the checkpoints fast, only this site's link is slow. It then sends the origin only a rare probe.
-- If all helpers measure the origin as slow, its uplink is the bottleneck. They assign each chunk by lottery, so that the
-  origin sends it once. Every site computes the same lots, and only waits for a site with a lower lot. So they cannot
-  deadlock, even if their helpers differ.
+- If all helpers measure the origin as slow, its uplink is the bottleneck. They assign each chunk to one of them by
+  rendezvous hashing, so that the origin sends it once. Every site computes the same hashes (*lots*), and only waits for a
+  site with a lower one. So they cannot deadlock, even if their helpers differ.
 
 Every other student announces every checkpoint to a site on a detour. With many students, that can cost as much as the
 checkpoints, and a busy host's pause looks like a slow link. So the more a detour costs, the more downloads in a row have
