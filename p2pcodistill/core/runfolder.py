@@ -6,27 +6,27 @@
   group.log          output of the ranks
   group.json         the node's settings for its ranks at the last launch
   group-error.txt    why a rank ended, if only the user can fix it; group-error-machine.txt: if the machine failed
-  initial-weights.frame  what training has started from, until it has finished
-  job-finished       there from the end of a job's training until its node ends in order
+  initial-weights.frame  the initial weights, kept until training has finished
+  job-finished       a marker, from the end of a job's training until its node shuts down cleanly
   lock               locked (flock) while a node is running
   link               symbolic link to the private folder with the node's socket, while a node is running
   outbox/            encoded frames on their way from rank 0 to the node
-  store/             signed frames of this site and its teachers (checkpoint/store.py)
+  store/             signed frames of this site and its teachers (checkpoint/store/)
   checkpoints/       checkpoints of the global model
   training/          training checkpoints, from which restarted workers resume
-    set-aside/       what training had left whenever it began again; only the user deletes this
+    set-aside/       the files of trainings that were begun again; only the user deletes this
   kept-model.safetensors  the result, for `p2pcodistill.load_weights`
-  earlier-results/   results whose place a later one has taken (results/writing.py); only the user deletes this
+  earlier-results/   results that a later one has replaced (results/writing.py); only the user deletes this
   interrupted-model.safetensors, replaced-model.safetensors  trained weights that are no result (results/unkept.py)
   exports.json       where a library's trainer has saved the result in its own format
   model.safetensors  the final model of a built-in task
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder
-  own-model          beside a global model, in the same form: its student, which is made for this site
+  own-model          this site's personalised model, distilled from the global model, in the same format
   recommendation.json  which model to use at this site, and the evidence
-  baseline/          with `trains_baseline`: the model that the site has trained alone; for a script, a run folder
-  predictions.safetensors  its predictions on held-out examples
-  vocabulary.json    its word pieces, if it is a language model that has any
+  baseline/          with `trains_baseline`: the local-only baseline; for a script, a run folder
+  predictions.safetensors  the final model's predictions on held-out examples
+  vocabulary.json    the word pieces of a language model, if it has any
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Estimates a run's needs in `join` and `--check`, so that it does not fail hours in: the size of the largest compressed
-checkpoint, disk space, and memory."""
+"""Estimates the size of a run's largest compressed checkpoint, and the disk space and memory that it needs. `join` and
+`--check` test these in advance, so that the run does not fail hours in."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Ensures that no child process outlives the process that has started it.
 
-On Linux, the kernel can do both halves of this: a child can ask to be killed when its parent dies, and an ancestor can
-ask to adopt orphans, so that a whole process tree stays within reach. Elsewhere (macOS, best effort), both calls do
-nothing, and only the cleanup in `reaper` remains.
+On Linux, this uses two calls of `prctl`. With PR_SET_PDEATHSIG, a child is killed when its parent dies. With
+PR_SET_CHILD_SUBREAPER, an ancestor adopts orphans, so that it can still kill the whole process tree. Elsewhere (macOS,
+best effort), both calls do nothing, and only the cleanup in `reaper` remains.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Counts how often a site's training has started again in its run folder: for a new stage, or without a revoked member."""
+"""Sets a site's training checkpoints aside when training has to begin again in the same run folder, and counts how often
+that has happened. It happens for a new stage of a global model, or to train without a revoked member.
+
+This count is separate from the attempts of `gossip.attempts`, which are numbered by their first launch.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ _FILE = "attempt.json"
 
 
 class AttemptCounter:
-    """The attempts in the open run folder `folder`. Raises RunFolderError if its record is damaged."""
+    """Counts how often training has begun again in the open run folder `folder`. Raises RunFolderError if the file with
+    that count is damaged."""
 
     def __init__(self, folder: RunPaths) -> None:
         self._folder, self._path = folder, folder.training / _FILE

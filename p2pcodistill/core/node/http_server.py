@@ -1,5 +1,5 @@
-"""Answers HTTP requests about the node on a port of its own: `/` for people, `/metrics` for Prometheus, and `/ready` for
-whatever starts it."""
+"""The node's HTTP server, on a port of its own: `/` is a status page, `/metrics` is for Prometheus, and `/ready` is a
+readiness probe."""
 
 from __future__ import annotations
 

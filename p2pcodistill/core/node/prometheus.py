@@ -1,4 +1,5 @@
-"""A site's state as metrics for Prometheus. They are read from the state when somebody asks, so nothing is counted here."""
+"""Converts a site's state into Prometheus metrics. They are read from the state at each scrape, so this module keeps no
+counters."""
 
 from __future__ import annotations
 

@@ -8,11 +8,11 @@ that is current when it is announced, and dropped if the launch that made it is 
 The first frame of a launch may build on the site's stored chain, although that has an earlier incarnation. Where this is
 not safe, the frame is rejected, and the ranks send a keyframe instead.
 
-Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that reproduce
-a frame that is being downloaded take the place of its chunks (`local_keyframes`).
+The ranks also encode keyframes of a teacher's checkpoint, to replace its long chain. These are signed and stored, but not
+announced. One that reproduces a frame that is being downloaded supplies that frame's chunks (`local_keyframes`).
 
-A frame of a `log` follows whatever the store has last, since the ranks check for themselves what builds on what. Their
-checkpoints of the logs only go into the store.
+A frame of a `log` is appended to the site's newest stored frame without a check of its base, since the ranks verify the
+order of a log themselves. Their checkpoints of the sum of all logs are stored, but not announced.
 """
 
 from __future__ import annotations

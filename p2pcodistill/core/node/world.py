@@ -1,5 +1,5 @@
-"""The interface to a node's environment (clock, store, transport and ranks), which is real or simulated. Sites otherwise
-only differ in their `Role`."""
+"""The interface to a node's environment: its clock, store, transport and ranks. Real and simulated nodes run the same
+logic, and only differ in their `World` and their `Role`."""
 
 from __future__ import annotations
 

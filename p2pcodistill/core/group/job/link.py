@@ -2,8 +2,8 @@
 of the node.
 
 While the node is down, training continues, and events are queued here. The node treats each new connection as a new
-launch, which has to begin with a complete checkpoint (*keyframe*). So after its welcome, frames are dropped until the
-sender has made one.
+launch, which has to begin with a complete checkpoint (*keyframe*). So after a reconnection, rank 0's compressed
+checkpoints (*frames*) are dropped until it has encoded a keyframe.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Reloads a site's configuration file while its node is running: decides which changes take effect at once, and which
 need a restart.
 
-At once: which members this site trusts (`revoked`, `retired`, peers that are no longer listed, public identities that are
-added or replaced), and the addresses of peers. The run depends on everything else, or it is built into what is already
-running.
+Two kinds of changes take effect at once: which members this site trusts (`revoked`, `retired`, peers that are no longer
+listed, public identities that are added or replaced), and the addresses of peers. All other keys need a restart, because
+they define the run, or configure components that are already running.
 
 Where the members share one model, `revoked` and `retired` also decide which peers the site connects to and must agree
 with. So after these keys have taken effect, the node restarts by itself.

@@ -2,9 +2,9 @@
 node's job port.
 
 The node serves one job at a time, and waits for the next until one has finished. It starts and kills no processes. If the
-node is killed after a job has finished, it finds a marker file at its next start, and waits only briefly, in case the
-scheduler launches the job again. A job that disconnects after its `finish` may only be unreachable, so the node waits as
-long for it, and for no other.
+node is killed after a job has finished, it finds a marker file at its next start, and only waits for `RELAUNCH_S`, in
+case the scheduler launches the job again. A job that disconnects after its `finish` may only be unreachable. So the node
+waits `RELAUNCH_S` for it to reconnect, and accepts no other job meanwhile.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Detects ranks that have spawned ranks of their own. These inherit torchrun's setting that it hosts their rendezvous
-store, so they hang silently, on a port where nothing listens."""
+"""Detects a script that spawns ranks of its own under torchrun, as with `mp.spawn`. Those processes inherit environment
+variables which say that torchrun hosts their rendezvous store. So they hang silently, connecting to a port where nothing
+listens."""
 
 from __future__ import annotations
 
