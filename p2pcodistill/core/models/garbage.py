@@ -1,4 +1,5 @@
-"""Reduces the full collections of Python's garbage collector, which take time and free almost nothing."""
+"""Makes Python's garbage collector run full collections less often, since they take time and free almost nothing. It
+raises their threshold, skips the one at exit, and pauses the collector around code that creates many objects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Registers gradient hooks on tensors that only the autograd graph references."""
+"""Registers a gradient hook on an intermediate tensor through its autograd node, when the Python tensor itself is not
+available."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Interprets a test run of a model on a batch: whether an error is the script's fault or transient, and which autograd
-nodes the run has created."""
+"""Helpers for trial forward passes of a model: they classify an error as transient (such as running out of memory) or as
+the script's fault, and list the autograd nodes that a pass has created."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
 """Decides, tensor by tensor, whether a script's direct write to the weights is a rollback: a return to weights that lack
 other sites' updates.
 
-Samples from before the site last merged those updates into the model are *old*, and the later ones *current*.
+The written values are compared with samples of earlier weights. Samples from before the site last merged those updates
+into the model are *old*, and the later ones *current*. A write is *routine* if a similar one comes in almost every step.
 
-    a write                                              is a rollback if it
-    is routine, as renormalising in every step is         restores an old sample exactly, and undoes more than one update
-    may be a hand-written update                          restores an old sample exactly
-    by `load_state_dict`                                  also ends nearest to an old sample, or to the first current one
-    of any other kind                                     also ends clearly nearer to an old sample than to a current one
+    a write that                        is a rollback if it
+    is routine, such as renormalising   restores an old sample exactly, and undoes more than one update
+    may be a hand-written update        restores an old sample exactly
+    comes from `load_state_dict`        restores one exactly, or ends nearest to an old one or to the first current one
+    is of any other kind                restores one exactly, or ends clearly nearer to an old one than to a current one
 
 Values that a write sets to zero or to a common bound do not count, so pruning and clamping are no rollbacks. Nor is
 rescaling. In shape suffixes, P counts samples, T tensors, and S the values of a sample.

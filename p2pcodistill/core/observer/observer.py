@@ -1,5 +1,6 @@
-"""Distinguishes optimizer updates from other writes to a model's weights, and counts the updates. Averaging, the global
-model and the privacy rule that a checkpoint needs four new updates all use it.
+"""Distinguishes optimizer updates from other writes to a model's weights, and counts the updates. Averaging and the
+global model use this, and so does the privacy rule that a published checkpoint needs four new updates. With only one, the
+difference of two checkpoints would be the gradient of a single batch.
 
 Rank 0 samples every weight tensor where an update begins, and where it ends:
 

@@ -1,4 +1,5 @@
-"""Validates the numbers of steps, tokens and examples that a training loop passes in."""
+"""Converts the counts of steps, tokens and examples that a training loop passes in to integers, and rejects impossible
+ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Optional protocols that a model or its inputs may implement for a strategy."""
+"""Two optional protocols: for a model that pools its input statistics across the members of a global model, and for
+inputs that slice themselves."""
 
 from __future__ import annotations
 

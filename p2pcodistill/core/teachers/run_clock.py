@@ -4,10 +4,14 @@ be compared.
 A site that waits for its neighbours also schedules its exchanges by progress, and reports it. A neighbour that reports
 none is assumed to make as many steps as this site. Unless stated otherwise, all values are the same on every rank.
 
-There are three exchange intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at
-the start, since a run may stop long before its length. The *real* one is longer while a slow link or host delays
-exchanges. Every exchange waits until the weights have had `min_interval_steps` updates that no neighbour has received.
-None is made within that many steps of a known end, so that the last checkpoint has as many new updates.
+There are three exchange intervals:
+
+- The *usual* interval follows from the configuration and the length of the run.
+- The *planned* interval is the usual one, but shorter at the start, since a run may stop long before its declared length.
+- The *real* interval is the planned one, but longer while a slow link or host delays exchanges.
+
+Every exchange waits until the weights have had `min_interval_steps` updates that no neighbour has received. No exchange
+is made within that many steps of a known end, so that the last checkpoint has as many new updates.
 """
 
 from __future__ import annotations

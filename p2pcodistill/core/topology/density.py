@@ -1,4 +1,5 @@
-"""The measured size of compressed checkpoints, in bits per weight."""
+"""Measured sizes of compressed checkpoints, in bits per weight, from which the command `topology` estimates network
+traffic."""
 
 from __future__ import annotations
 

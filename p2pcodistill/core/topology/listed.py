@@ -1,4 +1,5 @@
-"""A graph as a file or networkx lists it, before its nodes have site names and its parallel links are merged."""
+"""The raw graph that every file reader returns, also for a networkx graph. Its nodes have no site names yet, and its
+parallel links are not merged."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 variables, such as a mask.
 
 A teacher runs on each batch immediately, and again when the loop has moved on. Unlike the student, it does not change
-meanwhile. A teacher without allocated weights runs on the student's, so its second run has to come before the next
-update.
+meanwhile. A teacher whose weights are not allocated yet (`models.unallocated`) runs on the student's weights, so its
+second run has to come before the next update.
 """
 
 from __future__ import annotations

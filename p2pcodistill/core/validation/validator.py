@@ -1,5 +1,5 @@
 """Evaluates a candidate on the site's validation data: averaged weights, or an ensemble (*mixture*) of predictions.
-Strategies only validate through this module.
+Strategies only validate through the `Validator`, which is `judge` in their context:
 
     if judge.is_available and judge.time.allows("mean"):
         with judge.asking("mean"):

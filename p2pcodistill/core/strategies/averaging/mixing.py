@@ -1,9 +1,10 @@
 """Selects the neighbours with which a site averages at each exchange, and their mixing coefficients.
 
-A time-varying topology (*schedule*) has one table of neighbours for each exchange. The site cycles through the tables,
-and a checkpoint only counts if its sender is in the table of the exchange that it belongs to. Sites number their
-exchanges by the same plan, so those that keep pace use the same table at the same time. While a slow link makes a site
-skip planned exchanges, it skips no table.
+A time-varying topology (*schedule*) has one *table* for each exchange, with that exchange's neighbours and their edge
+weights. The site cycles through the tables, and a checkpoint only counts if its sender is in the table of the exchange
+that it belongs to. Sites number their exchanges by the same plan, so those that keep pace use the same table at the same
+time. While a slow link makes a site skip planned exchanges, it still advances by only one table at each exchange that it
+makes.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """Decides which neighbours a site that averages also distils from. Under `weight = "auto"`, these are only the neighbours
-whose weights are of no use for averaging.
+that it cannot average with, such as those with another architecture or other initial weights.
 
 On top of averaging, distillation gains almost nothing, and costs a forward pass in each step and a copy of the model.
 """
