@@ -5,8 +5,8 @@ newest contributions, and continues from there. The run ends at all sites when t
 budget.
 
 Members train *apart* while they receive nothing from each other. A member's *backlog* is the contributions that it has
-made meanwhile. If too many have been missed, the global model has *forked*. A member *sits out*, or pauses, while its
-link is too slow.
+made meanwhile. If both sides have missed too many of each other's, the global model has *forked* (see `forks`). A member
+*sits out*, or pauses, while its link is too slow.
 """
 
 from __future__ import annotations

@@ -2,10 +2,13 @@
 function of what they have published.
 
 Two copies of the global model have *forked* if each contains steps, beyond the usual staleness, that the other has not
-been trained on. Then one side wins: a confirmed model first, then more tokens, more members, and the name. The others
-*revert* their contributions to the versions that are in the winner's model. Without a fork, nothing is undone.
+been trained on. Then one side wins, by these criteria in order: its model can be downloaded, most members have confirmed
+it as the final one, it has more tokens, it has more members, and it has the first member name in alphabetical order. The
+other members *revert* their contributions to the versions that are in the winner's model. Without a fork, nothing is
+undone.
 
-A revert counts as an exchange, so no number is used twice, and the versions of a contribution form a tree.
+The versions of a contribution are numbered by its exchanges. A revert counts as an exchange, so no version number is used
+twice, and the versions form a tree.
 """
 
 from __future__ import annotations

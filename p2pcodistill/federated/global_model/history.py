@@ -1,9 +1,9 @@
-"""Records which versions of the other members' contributions each contribution was trained on. Members publish this in
-their metadata.
+"""Records which versions of the other members' contributions each contribution was trained on, like a version vector.
+Members publish this in their metadata.
 
-Each contribution to the global model compensates for the others, and large parts of them cancel. So none can be removed
-from the sum, or replaced, once others have trained on it. These records show when all members have to start again, and
-whether a sum is consistent. All functions are pure.
+A member's updates partly correct the others' drift, so large parts of the contributions cancel in the global model.
+Therefore no contribution can be removed from the sum, or replaced, once others have trained on it. These records show
+when all members have to start again, and whether a sum is consistent. All functions are pure.
 """
 
 from __future__ import annotations

@@ -3,14 +3,14 @@ comparisons.
 
 | mistake | what shows it |
 |---|---|
-| both draw the same batches | their first updates have the same direction |
-| one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
-| unlike batches | their sizes, against the members' weights |
+| two members draw the same batches | their first updates have the same direction |
+| one sums its loss, or has no Adam for most weights | their first importances (root mean squared gradients) are far apart |
+| their batch sizes differ | the ratio of the batch sizes far exceeds that of their aggregation weights |
 | tokens are not counted | under an outer optimizer, a member reports none |
 
-Members begin with the same weights, so their first updates can be compared; later ones compensate for each other. Nothing
-here reads a batch: a hash of one would let a member confirm a guess of its examples. `FirstUpdates` has what is published
-for this.
+Members begin with the same weights, so their first updates can be compared; later updates partly correct each other's
+drift. Nothing here reads a batch: a hash of one would let a member confirm a guess of its examples. `FirstUpdates` has
+what is published for this.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ sum:
 
     contribution[i] += rate * (contribution[j] - contribution[i])
 
-A contribution then holds at most the bias of `HORIZON_INTERVALS`. The two need not act at the same time. Each publishes
-the sum of its rates so far, and is never more than one rate ahead of the other. So a member that is slow or offline
-leaves an error of at most one outer step, once.
+A contribution then holds at most the bias that accumulates in `HORIZON_INTERVALS` exchange intervals. The two members
+need not act at the same time. Each publishes the sum of its rates so far, and is never more than one rate ahead of the
+other. So a member that is slow or offline leaves an error of at most one outer step, once.
 """
 
 from __future__ import annotations

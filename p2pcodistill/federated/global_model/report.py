@@ -1,4 +1,5 @@
-"""The global model's part of the live view and the reports."""
+"""The lines that the global model adds to the live view and the reports: its status, advice on long waits, and why a
+site's last loss may not be that of the global model."""
 
 from __future__ import annotations
 

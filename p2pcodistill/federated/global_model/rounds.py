@@ -8,10 +8,10 @@ numbered by round times interval, so that an announcement identifies the round.
 
 An outer step on frames that are a whole interval stale overshoots. So if the links are slow, the interval grows. Only a
 receiver can measure how late a frame is, and any member can begin a round. So each member publishes its measurements, and
-all adapt to the worst, except for a member that is much slower than most. They list it as `slow`, and it pauses its
-training.
+all adapt to the worst, except for a member that is much slower than most. The others list that straggler as `slow` in
+their metadata, and it pauses its training.
 
-If the fragments of a model are synchronised in several slots, each slot is a round, and the limits below apply to all
+If the fragments of a model are synchronised in several slots, each slot is a round, and this module's limits apply to all
 slots together.
 """
 

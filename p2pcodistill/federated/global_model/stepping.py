@@ -1,5 +1,6 @@
-"""The logic that dense and sparse outer steps share: the site's aggregation weight and outer learning rate, and the
-metadata and importance that it publishes afterwards. A weight's *importance* is the root of its mean squared gradient."""
+"""The part of an outer step that is the same for dense and sparse steps. It computes the site's aggregation weight and
+outer learning rate, and afterwards updates the metadata and importance that the site publishes. A weight's *importance*
+is the root of its mean squared gradient."""
 
 from __future__ import annotations
 

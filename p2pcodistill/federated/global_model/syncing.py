@@ -11,7 +11,7 @@ An outer step begins in `Syncer.exchange`, and passes through one flat vector on
 
 A large model is split into *fragments*, each owned by one rank. A *turn*, or sync slot, is a group of fragments that are
 synced together; a small model has one turn. The suffix `_N` marks a flat vector, of which each rank holds only its own
-fragments. With `owners.each` and `owners.make`, rank 0 runs a function at all owning ranks.
+fragments. `owners.each` and `owners.make` are remote calls, by which rank 0 runs a function at all owning ranks.
 
 The *member* is rank 0's `LocalMember`, the site's state in the global model. A site is *held* while its training is
 paused.

@@ -4,10 +4,10 @@ checkpoints/
   DIGEST/manifest.json          a `CheckpointManifest`; its hash is the digest, and it has the hashes of the weights
          weights-N.safetensors  the trained weights of one fragment in float32, written by its owning rank
          buffers.safetensors
-         notes.json             the site's `LocalNotes`, which never leave it
-         pinned                 there if the checkpoint has been chosen as a start
-  DIGEST.part/                  one that is being fetched
-  writing/                      one that is being written
+         notes.json             the site's `LocalNotes`, which are never sent
+         pinned                 a marker that the checkpoint has been chosen as a start, and is not thinned out
+  DIGEST.part/                  a checkpoint that is being downloaded
+  writing/                      a checkpoint that is being written
   initial                       the digest of the initial weights, if one member gives them to all
   chosen                        the digest to which a command at this site has last rolled the run back
 """

@@ -1,4 +1,5 @@
-"""Checks the site's own pseudo-gradient before each outer step, and decides whether it is used, clipped or dropped."""
+"""Checks the site's own pseudo-gradient, the change of its weights over the last exchange interval, before each outer
+step. It is then used as it is, clipped or dropped."""
 
 from __future__ import annotations
 

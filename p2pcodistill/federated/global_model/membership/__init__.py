@@ -1,5 +1,5 @@
 """The operations that rank 0 performs on a `LocalMember`, the site's state in the global model. The `Coordinator` creates
-one object for each, which only calls those above it:
+one object for each module. Each only calls those that come before it in this list:
 
     publishing           sends the site's contribution
     first_contribution   begins a launch from what earlier ones have left

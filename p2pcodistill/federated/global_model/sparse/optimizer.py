@@ -7,8 +7,8 @@ each matrix, as signs.
     global model += share * rate * sent
 
 This error feedback takes the place of the momentum, as in SparseLoCo (arXiv 2508.15706). The direction is that of
-`outer`. Most of what a site learns stays in the error buffer for many intervals. So that it does not learn all that
-again, it continues from the global model plus a multiple of its error, its *lookahead*.
+`outer`. Most of what a site learns stays in the error buffer for many intervals. So that the site does not learn all that
+again, its local training continues from the global model plus its *lookahead*, which is a multiple of that buffer.
 
 Gains and biases are few, and are averaged in full. The matrices pass through the device in `windows`. Only a sample of
 each, which gives its threshold, and the selected entries reach the host. In shape suffixes, K counts these entries.

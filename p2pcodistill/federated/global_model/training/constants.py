@@ -1,9 +1,9 @@
 """Handles the exchanged tensors that a member does not train (by the rule of `core.models.updates`), such as class
 weights or frozen layers.
 
-A threshold or another constant in which the members differ is a setting of the site, and an average of such settings
-suits nobody. So the site keeps its own. Frozen layers belong to the global model, and follow the members that train them.
-The site warns of both.
+If the members differ in a constant, such as a threshold, each has chosen it for its own site, and the average would be
+wrong for all of them. So the site keeps its own value. Layers that it has frozen belong to the global model, so they
+change if other members train them. The site warns in both cases.
 """
 
 from __future__ import annotations

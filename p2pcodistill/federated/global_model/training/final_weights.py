@@ -1,4 +1,5 @@
-"""Ensures that the weights which a script saves at the end are those of the global model that the sites have confirmed."""
+"""Warns if a script changes its weights after `finish`, so that what it saves is not the global model that the sites have
+confirmed. It also switches schedule-free optimizers to eval mode beforehand, since that switch moves the weights."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""The facts about its site that a training loop passes to the global model, such as its data size and class counts, and
-their validation."""
+"""Holds and validates the arguments of `join` that describe a site's local training to the global model: its optimizers,
+data size, class counts, and number of steps or tokens."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from p2pcodistill.federated.global_model.contribution import MAX_CLASSES
 
 @dataclass(frozen=True, slots=True)
 class LocalTraining:
-    """The facts as the training loop gives them; see `join`, which takes each of these."""
+    """These arguments as the training loop passes them; `join` documents each."""
 
     optimizer: GivenOptimizers | None = None
     weight: float | None = None
