@@ -17,7 +17,6 @@ import random
 import re
 import shlex
 import shutil
-import signal
 import socket
 import sys
 from collections.abc import Callable, Iterator
@@ -34,6 +33,7 @@ from p2pcodistill.core.config.site import (
 )
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FILE_MODE, private
+from p2pcodistill.core.node.workers.exits import signal_name
 from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.errors import GroupError, MachineError
 
@@ -140,7 +140,7 @@ class Group:
         """The name of the signal that ended a worker, given the exit status of the group; None if none did."""
         told = _RANK_WAS_KILLED.findall(_end_of(self._log_path, self._log_offset_bytes))
         number = status - 128 if status > 128 else int(told[-1]) if status and told else 0
-        return signal.Signals(number).name if number in {*signal.Signals} else None
+        return signal_name(number)
 
 
 def write_launch(spec: LaunchSpec, spec_path: Path) -> dict[str, str]:

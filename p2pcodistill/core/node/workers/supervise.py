@@ -11,14 +11,14 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from p2pcodistill.core.config.site import GroupConfig, LaunchSpec
 from p2pcodistill.core.group.orphans import kill_descendants
+from p2pcodistill.core.node.workers.exits import ExitJudge, GroupEnd, state_at_exit
 from p2pcodistill.core.node.workers.group_process import Group, restart_delay_s, shorten_log
 from p2pcodistill.core.node.workers.spawning import SpawnDetector
-from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
-from p2pcodistill.core.run_state import RunState, after_exit
+from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import (
     GroupExited,
@@ -152,27 +152,6 @@ def _has_terminal() -> bool:
     return True
 
 
-class GroupEnd(NamedTuple):
-    """How one launch of the workers ended. `signal`: the name of the one that killed a worker, unless the node sent it.
-    `were_starting`: a stop was requested before they could receive it, so they were killed at once."""
-
-    status: int
-    last_words: str
-    signal: str | None = None
-    were_starting: bool = False
-    exception: str | None = None
-    library_error: str | None = None
-    state: RunState = RunState.TRAINED
-    """How far workers have come that have finished, or have exited with 0."""
-
-
-def _known_reason(spec: LaunchSpec, end: GroupEnd) -> str | None:
-    """Why another launch would fail in the same way, if the library knows that."""
-    if spec.error_path.exists():
-        return spec.error_path.read_text(encoding="utf-8").strip()
-    return None if spec.machine_error_path.exists() else end.library_error
-
-
 class _RankWarnings:
     """Copies what the ranks of one launch append to `path` into `events`. Several ranks may say the same."""
 
@@ -225,22 +204,16 @@ class Supervisor:
         self._has_finished = True
 
     def _state_at_exit(self, spec: LaunchSpec) -> RunState:
-        if self._has_finished:
-            return RunState.FINISHED
-        if self._has_to_join and not self._has_joined:
-            return RunState.NEW
-        return RunState.BEGUN if spec.unfinished_path.exists() else RunState.TRAINED
+        owes_join = self._has_to_join and not self._has_joined
+        return state_at_exit(spec, has_finished=self._has_finished, owes_join=owes_join)
 
-    def _unfinished(self, state: RunState, last_line: str) -> GroupError:
-        said = f". The last line of {self._log_path}: {last_line}" if last_line else ""
-        if state is RunState.NEW:
-            return GroupError(
-                "the script has exited, but never joined the exchange, so there is no result: let it call "
-                f"p2pcodistill.join(model), and start it again{said}"
-            )
-        return GroupError(
-            "the script has exited without finishing its training, so there is no result: correct it, and run the same "
-            f"command again. After its last step, it has to call finish(), and no error may end its loop before that{said}"
+    def _give_up(self, spec: LaunchSpec, end: GroupEnd, exited: GroupExited, num_crashes: int) -> Exception:
+        if spec.machine_error_path.exists():
+            why = spec.machine_error_path.read_text(encoding="utf-8").strip()
+            return MachineError(f"the workers failed {num_crashes} times: {why}; see {self._log_path}")
+        return CrashLoopError(
+            f"the workers failed {num_crashes} times, and last {exited.how}{self._launch_advice(end)}; "
+            f"their log {self._log_path} ends with:\n{end.last_words}"
         )
 
     def _launch_advice(self, end: GroupEnd) -> str:
@@ -270,69 +243,35 @@ class Supervisor:
         After `max_restarts` restarts, raises MachineError if the machine was at fault the last time, and otherwise
         CrashLoopError, with the end of their log.
         """
-        num_restarts, last_reason = 0, None
+        num_restarts, exits, stop = 0, ExitJudge(self._log_path), self._stop.requested
         while True:
             spec = await prepare()
             begun_s = time.monotonic()
             end = await self._run_once(spec, num_restarts, ask_to_stop)
-            status, last_words = end.status, end.last_words
-            if status != 0 and spec.begin_again_path.exists():
-                reason = spec.begin_again_path.read_text(encoding="utf-8").strip()
-                await asyncio.to_thread(begin_again)
-                if reason == last_reason:  # a script has checkpoints of its own
-                    self._events.write(GroupExited(exit_status=status, restart_in_s=None))
-                    raise GroupError(reason)
-                self._events.write(GroupExited(exit_status=0, restart_in_s=None))
-                if self._stop.requested.is_set():
-                    return False
-                last_reason = reason
-                continue
-            why = _known_reason(spec, end)
-            match after_exit(
-                end.state, status, is_stopped=self._stop.requested.is_set(), would_repeat=why is not None
-            ):
-                case "failed":
-                    why = why or last_words  # the file is empty if the disk was full
-                    self._events.write(
-                        GroupExited(status, None, why.rpartition("\n")[2], exception=end.exception)
-                    )
-                    raise GroupError(why)
-                case "failed late":
-                    line = (why or last_words).rpartition("\n")[2]
-                    self._events.write(
-                        exited := GroupExited(status, None, line, end.signal, exception=end.exception)
-                    )
-                    told = why or f"their log {self._log_path} ends with:\n{last_words}"
-                    self.late_failure = f"the workers {exited.how}: {told}"
-                    return True
-                case "unfinished":
-                    error = self._unfinished(end.state, last_words.rpartition("\n")[2])
-                    self._events.write(GroupExited(0, None, str(error), is_unfinished=True))
-                    raise error
-                case "finished" | "stopped" as how:
-                    self._events.write(GroupExited(status, None, were_starting=end.were_starting))
-                    return how == "finished"
             if time.monotonic() - begun_s - (self._silent_s or 0.0) >= STEADY_S:
                 num_restarts = 0
-            if num_restarts >= self._config.max_restarts:
-                exited = GroupExited(status, None, signal=end.signal, exception=end.exception)
-                self._events.write(exited)
-                if spec.machine_error_path.exists():
-                    why = spec.machine_error_path.read_text(encoding="utf-8").strip()
-                    raise MachineError(
-                        f"the workers failed {num_restarts + 1} times: {why}; see {self._log_path}"
-                    )
-                raise CrashLoopError(
-                    f"the workers failed {num_restarts + 1} times, and last {exited.how}{self._launch_advice(end)}; "
-                    f"their log {self._log_path} ends with:\n{last_words}"
-                )
             delay_s = restart_delay_s(self._config.restart_delay_s, num_restarts)
-            last_line = last_words.rpartition("\n")[2]
-            self._events.write(GroupExited(status, delay_s, last_line, end.signal, exception=end.exception))
-            await first_of(self._stop.requested, timeout_s=delay_s)
-            if self._stop.requested.is_set():
+            restart_in_s = delay_s if num_restarts < self._config.max_restarts else None
+            verdict = exits.judge(spec, end, is_stopped=stop.is_set(), restart_in_s=restart_in_s)
+            if verdict.ends_attempt:
+                await asyncio.to_thread(begin_again)
+            self._events.write(verdict.event)
+            match verdict.outcome:
+                case "failed" | "unfinished":
+                    raise GroupError(verdict.why)
+                case "failed late":
+                    told = verdict.why or f"their log {self._log_path} ends with:\n{end.last_words}"
+                    self.late_failure = f"the workers {verdict.event.how}: {told}"
+                    return True
+                case "finished" | "stopped":
+                    return verdict.outcome == "finished"
+                case "crashed":
+                    if restart_in_s is None:
+                        raise self._give_up(spec, end, verdict.event, num_restarts + 1)
+                    await first_of(stop, timeout_s=restart_in_s)
+                    num_restarts += 1
+            if stop.is_set():
                 return False
-            num_restarts += 1
 
     async def _run_once(
         self, spec: LaunchSpec, num_restarts: int, ask_to_stop: Callable[[], Awaitable[bool]]
@@ -360,12 +299,9 @@ class Supervisor:
                 # The status tells nothing then: a script that has stopped in order ends with 0, and torchrun with 1.
                 status = 0 if self._stop.requested.is_set() else 128 + signal.SIGTERM
             fatal_signal = group.fatal_signal(status) if ended_by_itself else None
-            # A rank that fails may abort on its way out. Before any other signal, a traceback was only logged.
-            has_raised = ended_by_itself and status != 0 and fatal_signal in (None, "SIGABRT")
-            tail = group.long_tail() if has_raised else ""
-            raised = exception_in(tail), library_error_in(tail)
-            end = GroupEnd(status, group.last_words(), fatal_signal, were_starting, *raised)
-            return end if status and not self._has_finished else end._replace(state=self._state_at_exit(spec))
+            tail = group.long_tail() if ended_by_itself else ""
+            state = self._state_at_exit(spec)
+            return GroupEnd(status, group.last_words(), fatal_signal, were_starting, tail, state)
         finally:
             spawning.cancel()
             await group.kill()

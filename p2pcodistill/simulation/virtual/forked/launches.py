@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -15,6 +13,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.site import VIRTUAL_TIME_VARIABLE
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.node.attempts import AttemptCounter
+from p2pcodistill.core.node.workers.exits import ExitJudge, GroupEnd, signal_name, state_at_exit
 from p2pcodistill.core.node.workers.group_process import (
     environment_of,
     log_tail,
@@ -24,11 +23,9 @@ from p2pcodistill.core.node.workers.group_process import (
     write_launch,
 )
 from p2pcodistill.core.node.workers.supervise import STALL_TOLD_S
-from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
-from p2pcodistill.core.run_state import RunState, after_exit
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import GroupExited, GroupHung, GroupStalled
+from p2pcodistill.core.telemetry.node_events import GroupHung, GroupStalled
 from p2pcodistill.errors import GroupError, NeedsRealNodesError
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.forking.fork import Fork
@@ -72,7 +69,7 @@ class Launches:
         self._working_folder: Path | None = None
         self._log_offset_bytes = 0
         self._next_stall_s = STALL_TOLD_S
-        self._last_reason: str | None = None
+        self._exits = ExitJudge(paths.group_log)
 
     @property
     def has_to_begin_again(self) -> bool:
@@ -135,34 +132,25 @@ class Launches:
         """Report the script's exit with this `status`, and return what follows. `restart_in_s` is None if a crash is the
         last that is allowed."""
         self._require_one_rank()
-        spec = self._spec
-        if status and self.has_to_begin_again:
-            reason, last_reason = spec.begin_again_path.read_text(encoding="utf-8").strip(), self._last_reason
-            AttemptCounter(self._paths).begin_again()
-            self._last_reason = reason
-            if reason != last_reason:
-                report(GroupExited(0, None))
-                return "begin again"
-            restart_in_s = None
-        tail = self._tail(_TRACEBACK_LINES) if status else ""
-        would_repeat = spec.error_path.exists() or library_error_in(tail) is not None
-        reached = RunState.BEGUN if spec.unfinished_path.exists() else RunState.TRAINED
-        reached = RunState.FINISHED if state.is_fixed else reached
-        how = after_exit(reached, status, is_stopped=is_stopped, would_repeat=would_repeat)
-        exited = GroupExited(
+        end = GroupEnd(
             status if status >= 0 else 128 - status,
-            restart_in_s if how == "crashed" else None,
-            tail.rpartition("\n")[2],
-            _signal_name(-status),
-            exception=exception_in(tail),
-            is_unfinished=how == "unfinished",
+            self._tail(),
+            signal_name(-status),
+            long_tail=self._tail(_TRACEBACK_LINES),
+            state=state_at_exit(self._spec, has_finished=state.is_fixed),
         )
-        report(exited)
-        if exited.restart_in_s is not None:
-            return "restart"
-        if how not in ("finished", "stopped"):
-            raise GroupError(script_failure(self._job, self._place, exited))
-        return "none"
+        verdict = self._exits.judge(self._spec, end, is_stopped=is_stopped, restart_in_s=restart_in_s)
+        if verdict.ends_attempt:
+            AttemptCounter(self._paths).begin_again()
+        report(verdict.event)
+        match verdict.outcome:
+            case "finished" | "stopped":
+                return "none"
+            case "begin again":
+                return "begin again"
+            case "crashed" if restart_in_s is not None:
+                return "restart"
+        raise GroupError(script_failure(self._job, self._place, verdict.event))
 
     def _require_one_rank(self) -> None:
         if self._spec.needs_node_path.exists():
@@ -170,9 +158,3 @@ class Launches:
 
     def _tail(self, max_lines: int = 12) -> str:
         return log_tail(self._paths.group_log, max_lines=max_lines, from_bytes=self._log_offset_bytes)
-
-
-def _signal_name(number: int) -> str | None:
-    with contextlib.suppress(ValueError):
-        return signal.Signals(number).name
-    return None

@@ -21,8 +21,9 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.group import orphans
 from p2pcodistill.core.node.workers import group_process, supervise
+from p2pcodistill.core.node.workers.exits import GroupEnd
 from p2pcodistill.core.node.workers.group_process import Group, command_of, restart_delay_s, shorten_log
-from p2pcodistill.core.node.workers.supervise import GroupEnd, StopSwitch, Supervisor
+from p2pcodistill.core.node.workers.supervise import StopSwitch, Supervisor
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import MembersChanged
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
@@ -30,9 +31,8 @@ from p2pcodistill.report.terminal.plain import PlainView
 
 
 class Spec:
-    error_path = machine_error_path = begin_again_path = terminated_path = warnings_path = Path(
-        "there-is-none"
-    )
+    error_path = machine_error_path = begin_again_path = Path("there-is-none")
+    terminated_path = unfinished_path = warnings_path = Path("there-is-none")
 
 
 @pytest.fixture
