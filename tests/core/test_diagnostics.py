@@ -110,5 +110,5 @@ def test_no_code_of_the_ranks_has_a_channel_of_its_own() -> None:
     }
     of_node = {name for name in found if name.endswith("/service.py")}
     of_node.add("core/node/workers/supervise.py")  # it speaks for ranks that never join
-    of_node.add("core/node/full_disk.py")  # it speaks while the node cannot write
+    of_node |= {"core/node/full_disk.py", "core/node/workers/attached.py"}  # the node cannot write
     assert found - of_node == {"core/diagnostics.py", "core/telemetry/training_events.py"}

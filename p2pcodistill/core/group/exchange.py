@@ -338,11 +338,15 @@ class RankExchange:
         """Encode and send what has been handed over, then end the threads. Safe to call twice."""
         self._end_threads(CLOSE_TIMEOUT_S)
 
-    def _end_threads(self, timeout_s: float) -> None:
+    def _end_threads(self, timeout_s: float, node_lacks_room: Callable[[], bool] = lambda: False) -> None:
         self._receiver.close()
         if self._sender is not None:
             until_s = self._clock() + WRITE_PATIENCE_S * self._has_left_loop
-            self._sender.close(timeout_s, lambda: self._clock() < until_s and not self.inbox().stop_requested)
+            self._sender.close(
+                timeout_s,
+                lambda: self._clock() < until_s and not self.inbox().stop_requested,
+                node_lacks_room,
+            )
         while self._after_close:
             self._after_close.pop()()
 
@@ -589,7 +593,7 @@ class GroupExchange(RankExchange):
             self.report(TrainingInterrupted())
         if not isinstance(self._link, LaunchLink | None):
             is_hasty = bool(why_unfinished) and not self._has_finished
-            self._end_threads(CLOSE_TIMEOUT_S if is_hasty else RETURN_TIMEOUT_S)
+            self._end_threads(CLOSE_TIMEOUT_S if is_hasty else RETURN_TIMEOUT_S, self._link.lacks_room)
             self._link.close(0 if is_hasty else CLOSE_TIMEOUT_S, why_unfinished)
             warn.connect(None)
             shutil.rmtree(self._outbox, ignore_errors=True)

@@ -164,10 +164,15 @@ class FrameSender:
         """Take the node's answer to a `FrameReady`."""
         self._thread.put(functools.partial(self._go_on, taken))
 
-    def close(self, timeout_s: float, awaits_disk: Callable[[], bool] = lambda: False) -> None:
+    def close(
+        self,
+        timeout_s: float,
+        awaits_disk: Callable[[], bool] = lambda: False,
+        node_lacks_room: Callable[[], bool] = lambda: False,
+    ) -> None:
         """Send what is waiting, and a last keyframe if the chain needs one. Waits at most `timeout_s` for each answer of the
-        node, and longer for large frames, which it reads and flushes first. A frame that cannot be written is tried again
-        while the caller `awaits_disk`.
+        node, and longer for large frames, which it reads and flushes first. A frame that cannot be written, here or because
+        the `node_lacks_room`, is tried again while the caller `awaits_disk`.
 
         Safe to call twice. Anything that the node has not taken by then is skipped.
         """
@@ -176,7 +181,8 @@ class FrameSender:
         while not self._thread.is_closed:
             if submit(self._thread, self._awaits_answer).result():
                 num_bytes = max(self._num_untaken_bytes, self.log.largest_bytes)
-                if not self._machine.wait(self._answered, timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S):
+                wait_s = timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S
+                if not (self._machine.wait(self._answered, wait_s) or (node_lacks_room() and awaits_disk())):
                     break  # the node has ended or is too slow
             elif (self._unwritten or self.log.is_unwritten) and awaits_disk():
                 if not submit(self._thread, lambda: self._thread.sleep(RETRY_S)).result():

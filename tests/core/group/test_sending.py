@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import threading
 import weakref
@@ -331,6 +332,24 @@ def test_closing_waits_for_the_disk_as_long_as_the_caller_does(tmp_path, monkeyp
     outgoing.sender.close(GENEROUS_S, awaits_disk)
     assert outgoing.steps == [(1, None)] * gets_room
     assert [each.why for each in outgoing.skipped] == [FULL_DISK] * (not gets_room)
+
+
+@pytest.mark.parametrize("lacks_room", [True, False])
+def test_closing_waits_longer_for_a_node_that_lacks_room(tmp_path, lacks_room) -> None:
+    waits = itertools.count()
+
+    def wait(*_: object) -> bool:
+        if next(waits) >= 2:
+            outgoing.accepts = True
+            outgoing.answer(outgoing.frames[-1], True)
+        return False
+
+    outgoing = Outgoing(tmp_path / "outbox", FramesConfig(), dataclasses.replace(THIS_MACHINE, wait=wait))
+    outgoing.accepts, (first, last) = None, snapshots(1, 2)
+    outgoing.publish(first)
+    outgoing.sender.publish(last)
+    outgoing.sender.close(GENEROUS_S, lambda: True, lambda: lacks_room)
+    assert ((2, 1) in outgoing.steps) is lacks_room
 
 
 def test_closing_retries_the_last_entry_of_a_log(tmp_path, monkeypatch) -> None:

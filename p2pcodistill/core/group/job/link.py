@@ -33,11 +33,12 @@ from p2pcodistill.core.group.job.messages import (
     Alive,
     Farewell,
     Leaving,
-    OutboxPart,
+    NoRoom,
     PartSent,
     PartWanted,
     encode_job_message,
 )
+from p2pcodistill.core.group.job.sent_frames import SentFrames
 from p2pcodistill.core.group.link_messages import (
     EventHappened,
     FrameReady,
@@ -78,6 +79,7 @@ class JobLink:
         # What is urgent overtakes a file that is under way, and is only meant for the present connection.
         self._urgent: deque[RankMessage | PartWanted | Alive] = deque()
         self._ordered: deque[bytes | FrameReady | ReferenceReady] = deque()  # the bytes are events
+        self._sent = SentFrames()
         self._leaving: Leaving | None = None
         # A number stands for a lost connection: no request below it will be answered.
         self._parts: queue.SimpleQueue[PartSent | int] = queue.SimpleQueue()
@@ -94,6 +96,10 @@ class JobLink:
         run = functools.partial(self._run, on_message, on_return)
         self._thread = threading.Thread(target=run, name="p2pcodistill-link", daemon=True)
         self._thread.start()
+
+    def lacks_room(self) -> bool:
+        """Whether a frame waits for room on the node's disk."""
+        return self._sent.lacks_room
 
     def take_frames(self) -> None:
         """The next frame begins a new chain."""
@@ -183,6 +189,7 @@ class JobLink:
                 )
             finally:
                 self._connection.close()
+                self._sent.clear()
                 with self._lock:
                     self._is_attached = False
                     self._urgent.clear()
@@ -236,10 +243,14 @@ class JobLink:
                 for message in connection.arrivals():
                     if isinstance(message, Farewell):
                         return
-                    if isinstance(message, FrameTaken) and message.accepted:
-                        self._taken_step = message.step
+                    if isinstance(message, FrameTaken):
+                        self._sent.note_answer(message.step, message.base_step)
+                        if message.accepted:
+                            self._taken_step = message.step
                     if isinstance(message, PartSent):
                         self._parts.put(message)
+                    elif isinstance(message, NoRoom):
+                        self._sent.note_no_room(message.file_name)
                     elif isinstance(message, NodeOrder):
                         on_message(message)
                 if unsent is None and time.monotonic() - alive_s >= ALIVE_INTERVAL_S:
@@ -256,20 +267,16 @@ class JobLink:
     def _outgoing(self) -> Generator[bytes | None]:
         """What has to arrive in order, and in the end `Leaving`; None whenever there is nothing to send."""
         while (leaving := self._leaving) is None or self._ordered:
-            if not self._ordered:
+            if (ready := self._sent.due()) is not None:
+                yield from map(encode_job_message, self._sent.parts_again(ready))
+                yield encode_job_message(ready)
+            elif not self._ordered:
                 yield None
-                continue
-            message = self._ordered.popleft()
-            if isinstance(message, bytes):
+            elif isinstance(message := self._ordered.popleft(), bytes):
                 yield message
-                continue
-            path = Path(message.path)
-            # A file that is missing is refused by the node, as from any ranks.
-            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-                path.unlink()
-                while data := file.read(PART_BYTES):
-                    yield encode_job_message(OutboxPart(path.name, file.tell() - len(data), data))
-            yield encode_job_message(message)
+            else:
+                yield from map(encode_job_message, self._sent.parts(message))
+                yield encode_job_message(message)
         if leaving == Leaving("") and self._num_chains_due > 0 and self._newest_step != self._taken_step:
             # The node has come back after the sender had ended. It must not end as if its students had everything.
             note("the node has come back too late for the last checkpoint: launch this job again")

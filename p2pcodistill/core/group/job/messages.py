@@ -117,8 +117,15 @@ class Farewell:
     """node -> job, answer to `Leaving`: everything before it has arrived."""
 
 
+@dataclass(frozen=True, slots=True)
+class NoRoom:
+    """node -> job, in place of a `FrameTaken`: the node's disk has not taken this frame, so send it again after a pause."""
+
+    file_name: str
+
+
 JobMessage: TypeAlias = (
-    Attach | TurnedAway | Attached | Alive | OutboxPart | PartWanted | PartSent | Leaving | Farewell
+    Attach | TurnedAway | Attached | Alive | OutboxPart | PartWanted | PartSent | Leaving | Farewell | NoRoom
 )
 AnyMessage: TypeAlias = JobMessage | RankMessage | NodeMessage
 _TYPES: tuple[type[Any], ...] = get_args(JobMessage)

@@ -42,6 +42,7 @@ from p2pcodistill.core.group.job.messages import (
     Attached,
     Farewell,
     Leaving,
+    NoRoom,
     OutboxPart,
     PartSent,
     PartWanted,
@@ -68,7 +69,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.node.plan import CorePlan
 from p2pcodistill.core.node.workers.base import NodeHooks
 from p2pcodistill.core.node.workers.supervise import STALL_TOLD_S, StopSwitch
-from p2pcodistill.core.runfolder import FULL_DISK, RunPaths, is_full_disk
+from p2pcodistill.core.runfolder import FULL_DISK, WRITE_PATIENCE_S, RunPaths, awaiting_disk, is_full_disk
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import (
     GroupExited,
@@ -78,6 +79,7 @@ from p2pcodistill.core.telemetry.node_events import (
     JobAwaited,
     Refused,
 )
+from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.sockets import (
     ConnectionHandle,
@@ -108,6 +110,8 @@ class _Job:
     stepped_s: float = field(default_factory=time.monotonic)
     stall_told_s: float = STALL_TOLD_S
     is_asked_to_stop: bool = False
+    no_room: OSError | None = None
+    """Why the file that it has begun last was dropped, if the disk was full."""
 
     def __str__(self) -> str:
         return f"process {self.attach.pid} on {_quoted(self.attach.host)}"
@@ -136,6 +140,7 @@ class AttachedWorkers:
         self._has_finished, self._late_failure = False, ""
         self._finisher: _Job | None = None  # the job that is through its `finish`
         self._waits_until_s, self._how_lost = math.inf, ""
+        self._room_warning, self._awaits_room_until_s = "", math.inf
         self._folders: dict[str, str] = {}  # of each teacher's frames: a job can read nothing else
         self._refusals = TokenBucket(1 / 60, burst=5)  # a job that was refused may try again for days
 
@@ -283,6 +288,7 @@ class AttachedWorkers:
 
     async def _let_go(self) -> None:
         self._job = None
+        self._stop_awaiting_room()
         await self._node.hear(Left())
 
     def _finish(self, how_failed: str = "") -> None:
@@ -311,21 +317,16 @@ class AttachedWorkers:
                 # A site's time is the latest in its log: a machine whose clock is ahead would freeze it.
                 stamp = {"time_unix_s": min(record["time_unix_s"], time.time())}
                 await self._node.hear(EventHappened(record | stamp))
-            case (
-                FrameReady()
-                | ReferenceReady()
-                | ChainBroken()
-                | ServiceRequest()
-                | CheckpointWanted()
-                | PaceTold()
-            ):
+            case FrameReady():
+                await self._take(job, message)
+            case ReferenceReady() | ChainBroken() | ServiceRequest() | CheckpointWanted() | PaceTold():
                 await self._node.hear(message)
             case Finishing():
                 if not self._stop.is_interrupting:
                     self._finisher = job
                 await self._node.hear(message)
             case OutboxPart():
-                await self._keep(message)
+                await self._keep(job, message)
             case PartWanted():
                 _tell(job.route, await asyncio.to_thread(self._read, message))
             case Leaving(""):
@@ -345,9 +346,30 @@ class AttachedWorkers:
             case _:
                 raise MalformedError(f"rank 0 sent a {type(message).__name__}")
 
-    async def _keep(self, part: OutboxPart) -> None:
-        """Add a part to its file. Without room for it, the file is dropped, and its frame refused as missing."""
+    async def _take(self, job: _Job, ready: FrameReady) -> None:
+        """Pass a frame on to the node. One that the disk has not taken is asked for again, since it may be the job's last.
+        After `WRITE_PATIENCE_S`, the node refuses it as missing."""
+        error, job.no_room = job.no_room, None
+        if error is None or time.monotonic() >= self._awaits_room_until_s:
+            self._stop_awaiting_room()
+            await self._node.hear(ready)
+            return
+        if not self._room_warning:
+            self._room_warning = awaiting_disk("the job's checkpoint for the other sites", error)
+            self._awaits_room_until_s = time.monotonic() + WRITE_PATIENCE_S
+            self._events.write(WorkerWarned(self._room_warning))
+        _tell(job.route, NoRoom(Path(ready.path).name))
+
+    def _stop_awaiting_room(self) -> None:
+        warning, self._room_warning, self._awaits_room_until_s = self._room_warning, "", math.inf
+        if warning:
+            self._events.write(WarningWithdrawn(warning))
+
+    async def _keep(self, job: _Job, part: OutboxPart) -> None:
+        """Add a part to its file. Without room for it, the file is dropped."""
         path = self._outbox / part.file_name
+        if not part.offset_bytes:
+            job.no_room = None
         try:
             await asyncio.to_thread(_append, path, part, self._max_outbox_bytes)
         except OversizedError as error:
@@ -357,7 +379,9 @@ class AttachedWorkers:
             path.unlink(missing_ok=True)
             if not is_full_disk(error):
                 raise
-            self._refuse(f"{part.file_name} of the job: {FULL_DISK}", NoRoomError.reason)
+            job.no_room = error
+            if not self._room_warning:
+                self._refuse(f"{part.file_name} of the job: {FULL_DISK}", NoRoomError.reason)
 
     def _note(self, offer: CheckpointOffer) -> None:
         self._folders[offer.teacher] = offer.folder

@@ -23,6 +23,7 @@ OF_VERSION_14 = [
     "PartSent request errno num_frame_bytes data",
     "Leaving why_unfinished",
     "Farewell",
+    "NoRoom file_name",
     "Joined token",
     "FrameReady path step base_step codec schema_hash num_fp16_bytes",
     "ReferenceReady path origin incarnation step codec schema_hash num_fp16_bytes",

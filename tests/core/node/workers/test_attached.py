@@ -34,6 +34,7 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.job import messages as job_messages
+from p2pcodistill.core.group.job import sent_frames
 from p2pcodistill.core.group.job.connection import JobConnection, attach_message
 from p2pcodistill.core.group.job.key import JobCredentials, JobKey
 from p2pcodistill.core.group.job.link import JobLink
@@ -69,7 +70,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import GroupJoined
 from p2pcodistill.core.telemetry.records import Record, to_record
-from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.core.telemetry.training_events import Evaluated, WarningWithdrawn, WorkerWarned
 from p2pcodistill.errors import AddressError, GroupError, IdentityError, MachineError, MalformedError
 
 BERLIN = Identity.from_secrets(b"b" * 32, b"B" * 32)
@@ -519,19 +520,27 @@ async def test_what_a_job_should_not_say_is_refused(berlin, message: AnyMessage)
     assert (berlin.paths.outbox / "a.frame").read_bytes() == b"a"
 
 
-async def test_a_frame_without_room_at_the_node_is_dropped_whole(berlin, monkeypatch):
-    append = attached._append
+@pytest.mark.parametrize("gets_room", [True, False])
+async def test_a_frame_without_room_at_the_node_is_sent_again_or_dropped_whole(
+    berlin, monkeypatch, gets_room
+):
+    append, faults = attached._append, []
 
     def fill_up(path: Path, part: OutboxPart, max_outbox_bytes: int) -> None:
-        if part.offset_bytes == PART_BYTES:
+        if part.offset_bytes == PART_BYTES and not (gets_room and len(faults) == 3):
+            faults.append(part.file_name)
             raise OSError(errno.ENOSPC, "full")
         append(path, part, max_outbox_bytes)
 
     monkeypatch.setattr(attached, "_append", fill_up)
-    (await berlin.attach()).send(frame := berlin.frame(5, LARGE[: 3 * PART_BYTES]))
+    monkeypatch.setattr(attached, "WRITE_PATIENCE_S", 1e9 if gets_room else 0.0)
+    monkeypatch.setattr(sent_frames, "RESEND_S", 0.0)
+    (await berlin.attach()).send(frame := berlin.frame(5, content := LARGE[: 3 * PART_BYTES]))
     await until(lambda: berlin.heard == [frame])
-    assert list(berlin.paths.outbox.iterdir()) == []
+    assert [path.read_bytes() for path in berlin.paths.outbox.iterdir()] == [content] * gets_room
+    assert len(faults) == (3 if gets_room else 2)
     assert [record["reason"] for record in berlin.all("refused")] == ["no-room"]
+    assert [record["event"] for record in berlin.records[-2:]] == [WorkerWarned.name, WarningWithdrawn.name]
 
 
 async def test_the_outbox_is_capped_and_takes_more_when_the_node_has_emptied_it(berlin, monkeypatch):
