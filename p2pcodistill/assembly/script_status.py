@@ -14,7 +14,7 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopped,
 )
 from p2pcodistill.core.telemetry.state.site import CoreState
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingRefused
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, EarlierTrainingAhead, TrainingRefused
 from p2pcodistill.core.words import printable
 
 
@@ -30,12 +30,18 @@ class ScriptStatus(CoreState):
     figures_awaited: FiguresAwaited | None = None
     earlier_training: EarlierTrainingFound | None = None
     """What the weights contain that their user may have meant to get rid of."""
+    has_changed_program: bool = False
+    """Whether the site's last correction was another script or other arguments, and not a restart after Ctrl-C."""
+    _program: str | None = None
     _script_compared: ScriptCompared | None = None
     _compared_before_launch: ScriptCompared | None = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
         super().take(event)
+        if isinstance(event, AttemptBegun):
+            self.has_changed_program |= self._program not in (None, event.program)
+            self._program = event.program
         match event:
             case NodeStarted():
                 self.script_digest, self.notices = event.script_digest, {}
@@ -48,6 +54,8 @@ class ScriptStatus(CoreState):
                 self.notices.pop(f"{event.kind} {event.member}", None)
             case CardNoticed():
                 self.notices[f"{event.kind} {event.member}"] = printable(event.words)
+            case EarlierTrainingAhead():
+                self.has_changed_program = not event.was_interrupted
             case EarlierTrainingFound():
                 self.earlier_training = event if event.changed or event.is_abandoned else None
             case FiguresAwaited():

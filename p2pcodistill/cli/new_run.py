@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.hooks import hooks_of
 from p2pcodistill.cli.parsing import command_with
+from p2pcodistill.core.telemetry.state.waits import names_in_words
 from p2pcodistill.core.words import named, next_run_name
 from p2pcodistill.errors import GroupError, UserError
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.assembly.state import SiteState
-    from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
     from p2pcodistill.core.telemetry.records import Record
 
 _REPLACED = ("--run", "--run-folder")
@@ -57,13 +57,24 @@ def naming_saved_weights(folder: Path, read: Callable[[], SiteState]) -> Iterato
 
 
 def earlier_training_lines(
-    found: EarlierTrainingFound, words: Sequence[str], config: NodeConfig, base_folder: Path
+    state: SiteState, words: Sequence[str], config: NodeConfig, base_folder: Path
 ) -> list[str]:
-    """What the last screen of the command with these `words` says of such a result."""
-    what = "from an earlier attempt, which all of its sites have abandoned"
-    if found.changed:
-        where = " and ".join("this site" if name == config.name else named(name) for name in found.changed)
-        what = f"from before the script or its arguments changed at {where}, or from before a restart at step 0 after Ctrl-C"
+    """What the last screen of the command with these `words` says if the result contains earlier training."""
+    if (found := state.earlier_training) is None:
+        return []
+    causes = []
+    if config.name in found.changed:
+        causes.append(
+            "from before the script or its arguments changed at this site"
+            if state.has_changed_program
+            else "from before this site was stopped with Ctrl-C and restarted at step 0"
+        )
+    if others := [name for name in found.changed if name != config.name]:  # they do not send the cause
+        causes.append(
+            f"from before a restart at {names_in_words(others)}, either after Ctrl-C or with another script or "
+            "other arguments"
+        )
+    what = ", and ".join(causes) or "from an earlier attempt, which all of its sites have abandoned"
     return f"Warning: the result contains training {what}. {_clean_start(words, config, base_folder)}".split(
         "\n"
     )

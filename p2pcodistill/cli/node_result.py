@@ -68,8 +68,8 @@ def show_result(
             result = local_weights_lines(state, kept.step, Path(kept.path), folder)
         else:
             result = [*model_lines(folder, state, None)]
-    if result and state.earlier_training is not None:
-        warnings[:0] = earlier_training_lines(state.earlier_training, words, config, base_folder)
+    if result:
+        warnings[:0] = earlier_training_lines(state, words, config, base_folder)
     headline = []
     if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
         headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]

@@ -5,7 +5,11 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.cli.new_run import advising_new_run
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.cli.new_run import advising_new_run, earlier_training_lines
+from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, EarlierTrainingAhead
 from p2pcodistill.errors import GroupError, SecondTrainingError
 
 
@@ -39,3 +43,33 @@ def test_other_failures_get_no_such_advice():
         advising_new_run([], NodeConfig(name="a"), Path(), lambda: False),
     ):
         raise GroupError("no GPU")
+
+
+AFTER_CTRL_C = EarlierTrainingAhead(["lagos"], was_interrupted=True)
+
+
+@pytest.mark.parametrize(
+    ("launches", "changed", "names_ctrl_c", "names_script"),
+    [
+        ([AFTER_CTRL_C, AttemptBegun(2, False, "first")], "berlin", True, False),
+        ([AttemptBegun(1, True, "second")], "berlin", False, True),
+        ([AttemptBegun(2, False, "second"), AttemptBegun(2, True, "second")], "berlin", False, True),
+        (
+            [AttemptBegun(2, False, "second"), AFTER_CTRL_C, AttemptBegun(3, False, "second")],
+            "berlin",
+            True,
+            False,
+        ),
+        ([], "lagos", True, True),
+    ],
+)
+def test_the_warning_of_earlier_training_only_names_possible_causes(
+    launches, changed, names_ctrl_c, names_script
+):
+    state = SiteState()
+    for event in (AttemptBegun(1, False, "first"), *launches, EarlierTrainingFound([changed], False)):
+        state.update(to_record(event))
+    warning = earlier_training_lines(state, ["node"], NodeConfig(name="berlin"), Path())[0]
+    cause = warning.partition(". ")[0]
+    assert ("Ctrl-C" in cause, "script" in cause) == (names_ctrl_c, names_script)
+    assert ("this site" if changed == "berlin" else changed) in cause

@@ -76,6 +76,7 @@ async def test_a_site_that_corrects_something_hears_before_its_first_step_what_c
     assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
     here, there = ((sites.folder / f"{name}.log").read_text() for name in ("berlin", "lagos"))
     assert why in here and ("come back from lagos" in here) == bool(why)
+    assert ("arguments changed" in here) == is_changed and ("restart at berlin" in there) == bool(why)
     assert (here.count("--run test-2"), there.count("--run test-2")) == ((2, 1) if why else (0, 0))
 
 

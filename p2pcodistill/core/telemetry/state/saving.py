@@ -15,7 +15,7 @@ from p2pcodistill.core.telemetry.node_events import StateSaved
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.site import CoreState
 
-FORMAT = 5
+FORMAT = 6
 """Raise it when a field of the state changes its meaning: older ones are then computed afresh from the events."""
 
 
