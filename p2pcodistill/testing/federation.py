@@ -19,6 +19,7 @@ from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import RunPaths, lock_folder
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted, NodeStarted
+from p2pcodistill.core.telemetry.state.throughput import current_wait
 from p2pcodistill.core.telemetry.state.waits import wait_in_words
 from p2pcodistill.errors import ConfigError, GroupError, UserError
 from p2pcodistill.notebook.command import command_environment
@@ -171,8 +172,8 @@ class Site(WatchedSite):
     def _progress(self, *, with_stacks: bool) -> Iterator[str]:
         state = self.state()
         doing: str = state.state if self.node.is_running else "down"
-        if state.wait and self.node.is_running:
-            doing += f", {wait_in_words(state.wait.teachers, state.wait.phase)}"
+        if (wait := current_wait(state)) and self.node.is_running:
+            doing += f", {wait_in_words(wait.members, wait.reason)}"
         yield f"{self.name} was at step {state.step} ({doing}), in {self.run_folder}"
         for rank, frames in self.node.stacks().items() if with_stacks else ():
             yield f"  Stack of rank {rank} (most recent call last):"

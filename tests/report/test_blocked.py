@@ -30,6 +30,7 @@ from p2pcodistill.core.telemetry.node_events import (
     TrafficMeasured,
 )
 from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.saving import adapter_of, saved
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     Evaluated,
@@ -223,3 +224,15 @@ def test_cards_that_no_longer_arrive_show_their_age(tmp_path: Path, has_stopped:
     text = "\n".join(overview_lines(Overview.of("run", ["tokyo"], state, {"tokyo": card}, NOW_S)))
     assert ("0:35 old" in text, "(last known)" in text) == (has_stopped, has_stopped)
     assert ("blocked" in text, "waits for" in text) == (not has_stopped, not has_stopped)
+
+
+def test_a_killed_node_waits_for_nobody(tmp_path: Path) -> None:
+    write(tmp_path, *TRAINING, PACE)
+    assert as_json(tmp_path)["waits_for"] == [] and "waits for" not in shown(tmp_path)
+
+
+@pytest.mark.parametrize("event", [PACE, FinalMeanAwaited(["tokyo"], 60.0)])
+def test_a_saved_state_keeps_its_wait(tmp_path: Path, event: Event) -> None:
+    state = write(tmp_path, *TRAINING, event, WaitTimeoutChanged(20.0))
+    assert state.open_wait is not None and state.open_wait.event == event
+    assert adapter_of(SiteState).validate_python(saved(state).state).open_wait == state.open_wait

@@ -148,7 +148,7 @@ class PlainView:
         shown = self._sites.setdefault(who, _PlainSite())
         progress = shown.progress
         state_before = progress.state, progress.state_in_words
-        was_published, was_waiting = progress.unpublished is None, progress.wait is not None
+        was_published, was_waiting = progress.unpublished is None, progress.open_wait is not None
         event = progress.update(record)
         now_s = self._clock()
         if was_published and (failure := troubles.failed_publishing(progress)):

@@ -15,7 +15,8 @@ from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, quarantined_peers
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State
-from p2pcodistill.core.telemetry.state.throughput import blocking_wait, throughput_of
+from p2pcodistill.core.telemetry.state.throughput import blocking_wait, current_wait, throughput_of
+from p2pcodistill.core.telemetry.training_events import TeachersAwaited
 from p2pcodistill.core.words import counted, duration, named, printable
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
@@ -409,7 +410,7 @@ def _warning_lines(groups: Groups, *, names_waits: bool) -> list[Text]:
     by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
     for who, progress in _unfinished(groups):
         for kind, words, lead in troubles.troubles_of(progress, names_wait=names_waits):
-            if kind == "waiting" and _keeps_pace(progress):
+            if kind == "waiting" and _wait_for_pace(progress):
                 continue
             if progress.state not in ENDED or kind in ("publishing", "warning", "model", "stop"):
                 by_kind[kind].append(f"! {who}{lead} {words}")
@@ -440,9 +441,10 @@ def _synthetic_lines(groups: Groups) -> list[Text]:
     ]
 
 
-def _keeps_pace(progress: SiteState) -> bool:
+def _wait_for_pace(progress: SiteState) -> TeachersAwaited | None:
     """Such a wait recurs at every exchange, and is no cause for a warning."""
-    return progress.wait is not None and progress.wait.phase in ("pace", "link", "host")
+    event = wait.event if (wait := current_wait(progress)) else None
+    return event if isinstance(event, TeachersAwaited) and event.phase in ("pace", "link", "host") else None
 
 
 def _averaging_lines(groups: Groups, *, names_waits: bool) -> list[Text]:
@@ -454,9 +456,9 @@ def _averaging_lines(groups: Groups, *, names_waits: bool) -> list[Text]:
         if (told := partner_in_words(name, teacher))
     ]
     lines += [
-        f"~ {who} {awaited_in_words(progress.wait)}"
+        f"~ {who} {awaited_in_words(awaited)}"
         for who, progress in _named(groups)
-        if names_waits and progress.wait is not None and _keeps_pace(progress)
+        if names_waits and (awaited := _wait_for_pace(progress))
     ]
     return [Text(printable(line)) for line in lines]
 

@@ -100,7 +100,7 @@ class SiteStatus:
         if is_running and state.state not in _WITHOUT_HEARTBEAT:
             silent_s = now_s - max(last_beat_s(folder), state.time_s)
             if silent_s >= _UNRESPONSIVE_S:
-                state.state, state.wait, unresponsive_s = "unresponsive", None, silent_s
+                state.state, unresponsive_s = "unresponsive", silent_s
         return cls(folder, state, is_running, now_s, Disk.of(folder), unresponsive_s)
 
     def age_s(self, moment_s: float | None) -> float | None:

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of
+from p2pcodistill.core.telemetry.state.throughput import current_wait
+from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, TeachersAwaited
 from p2pcodistill.core.words import named, printable
 from p2pcodistill.report.part import model_lines_of
 from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
@@ -68,14 +70,15 @@ def troubles_of(state: SiteState, *, names_wait: bool = True) -> Iterator[Troubl
         yield Trouble("job", printable(state.awaited.in_words))
     if state.state == "admission" and state.admission_awaited:
         yield Trouble("members", state.admission_awaited)
-    if names_wait and state.state == "averaging" and state.open_wait and state.mean_awaited is not None:
-        yield Trouble("weights", wait_in_words(state.mean_awaited))
+    awaited = wait.event if names_wait and (wait := current_wait(state)) else None
+    if isinstance(awaited, FinalMeanAwaited):
+        yield Trouble("weights", wait_in_words(awaited))
     if names_wait and state.cross_site and state.cross_site.kept_awaited:
         yield Trouble("weights", state.cross_site.kept_awaited.in_words)
     if state.figures_awaited is not None:
         yield Trouble("waiting", state.figures_awaited.in_words)
-    if names_wait and state.wait is not None:
-        yield Trouble("waiting", awaited_in_words(state.wait))
+    if isinstance(awaited, TeachersAwaited):
+        yield Trouble("waiting", awaited_in_words(awaited))
     yield from (Trouble("model", words) for words in model_lines_of(state, is_final=False))
     if state.stalled is not None:
         yield Trouble("stall", stall_in_words(state.stalled), ":")
@@ -94,7 +97,7 @@ def warnings_of(state: SiteState) -> list[str]:
 def unsaved_stop(state: SiteState, *, is_by_keys: bool = False) -> str | None:
     """What follows from stopping a script that has not shown the node a training checkpoint. `is_by_keys`: Ctrl-C has
     just been pressed."""
-    is_trained = state.has_finished or state.mean_awaited is not None or state.step == state.num_steps
+    is_trained = state.has_finished or state.is_final_average_due or state.step == state.num_steps
     if state.has_checkpoints or is_trained or state.abandoned or not state.counts_steps:
         return None
     return (

@@ -208,10 +208,8 @@ class CoreState:
     """Whether the last launch of this node was stopped, because its training needs a new run."""
     refused_step: int = 0
     """How far a second training has come before it was stopped."""
-    mean_awaited: FinalMeanAwaited | None = None
-    """For whose last weights the site waits; None if it does not."""
-    wait: TeachersAwaited | None = None
-    """For whom a site with `wait_s` waits; None if it does not."""
+    is_final_average_due: bool = False
+    """Whether the site has made its last step and waited for the final average, but has not tried that yet."""
     open_wait: Wait | None = None
     """The wait for other sites that is in progress, in any training mode."""
     ended_ahead: EndedAhead | None = None
@@ -351,7 +349,7 @@ class CoreState:
     def take(self, event: Event) -> None:
         """Take any but the most frequent events into account. An override calls this method first."""
         if isinstance(event, _ENDS_OF_WAITS):
-            self.wait = self.open_wait = None
+            self.open_wait = None
         match event:
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
@@ -454,22 +452,22 @@ class CoreState:
                     self._finished_step = event.step
             case FinalMeanAwaited():
                 self.state = "stopping" if self.state == "stopping" else "averaging"
-                self.mean_awaited = event
-                self.note_wait(event.teachers, "end", event.wait_s)
+                self.is_final_average_due = True
+                self.note_wait(event.teachers, "end", event.wait_s, event)
             case TeachersAwaited() if self.state != "stopping":
-                self.wait, self.step = event, max(self.step, event.step)
+                self.step = max(self.step, event.step)
                 self.state = "averaging" if event.phase == "end" else self.state
-                self.note_wait(event.teachers, event.reason, event.wait_s)
+                self.note_wait(event.teachers, event.reason, event.wait_s, event)
             case WaitTimeoutChanged() if self.open_wait is not None:
                 members = () if event.left_s == 0 else self.open_wait.members
-                self.note_wait(members, self.open_wait.reason, event.left_s)
+                self.note_wait(members, self.open_wait.reason, event.left_s, self.open_wait.event)
             case EndedAhead():
                 self.ended_ahead = event
             case WeightsAdopted():
                 self.adopted = event
             case FinalMeanTried():
-                self.final_mean, self.mean_awaited, self._is_mean_earlier = event, None, False
-                self.open_wait = None
+                self.final_mean, self.open_wait = event, None
+                self.is_final_average_due = self._is_mean_earlier = False
             case Refused() if event.reason in ABSENCES and event.peer in self.peers.finished:
                 pass  # it only says that a peer which has finished is no longer there
             case Refused() | TeacherRefused():
@@ -479,11 +477,17 @@ class CoreState:
                 self.unpublished = whole(f"step {event.step}: {event.why}")
                 self._unpublished_step = event.step
 
-    def note_wait(self, members: Sequence[str], reason: str, left_s: float | None) -> None:
+    def note_wait(
+        self,
+        members: Sequence[str],
+        reason: str,
+        left_s: float | None,
+        event: TeachersAwaited | FinalMeanAwaited | None = None,
+    ) -> None:
         """The site now waits for these `members`, for at most `left_s`; None: without a limit. No members end the wait."""
         since_s = self.time_s if self.open_wait is None else self.open_wait.since_s
         deadline_s = None if left_s is None else self.time_s + left_s
-        self.open_wait = Wait(tuple(members), reason, since_s, deadline_s) if members else None
+        self.open_wait = Wait(tuple(members), reason, since_s, deadline_s, event) if members else None
 
     def _discard_losses(self) -> None:
         """A restart at step 0 has another model than the one that was measured."""
@@ -493,7 +497,7 @@ class CoreState:
     def _forget_earlier_attempts(self) -> None:
         """Keep only what this launch has counted. `learning` has done so already."""
         self.num_published -= self._num_published_earlier
-        self._num_published_earlier, self.mean_awaited = 0, None
+        self._num_published_earlier, self.is_final_average_due = 0, False
         self.recent_s = self.recent_waiting_s = 0.0
         self.peers.known &= self.learning.met_peers | self.peers.connected
         if not self.num_published:
@@ -514,9 +518,8 @@ class CoreState:
     @property
     def state_in_words(self) -> str:
         """`state` for people. To them, a site only trains once it has told of a step."""
-        is_starting = not self.step or (
-            self.wait is not None and self.wait.phase in ("start", "keyframe") and self.step <= _OPENING_STEPS
-        )
+        awaits_first = self.open_wait is not None and self.open_wait.reason in ("first", "keyframe")
+        is_starting = not self.step or (awaits_first and self.step <= _OPENING_STEPS)
         if self.state == "own model":
             return "personalising"
         return "starting" if self.state == "training" and is_starting else self.state

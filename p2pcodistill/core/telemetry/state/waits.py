@@ -4,6 +4,7 @@ members do for its *card*, the status message that it sends them."""
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, TeachersAwaited
 from p2pcodistill.core.words import named
 
 WAITS = {
@@ -32,6 +33,8 @@ class Wait:
     since_s: float
     deadline_s: float | None
     """When the site gives up on them, unless they make progress; None if it never does."""
+    event: TeachersAwaited | FinalMeanAwaited | None = None
+    """What has reported the wait, with its configured limit; None for the wait of a feature, which has its own words."""
 
     def waited_s(self, now_s: float) -> float:
         """How long the wait has lasted."""
