@@ -97,8 +97,8 @@ class Advice:
             return "on the validation data"
         only = "only " if few_rows_caveat(num_rows) else ""
         if num_folds:
-            return f"in {num_folds}-fold cross-validation over {only}{num_rows:,} rows"
-        return f"on {only}{counted(num_rows, 'validation row')}"
+            return f"in {num_folds}-fold cross-validation over {only}{num_rows:,} examples"
+        return f"on {only}{counted(num_rows, 'validation example')}"
 
     @property
     def _num_rarer_rows(self) -> int | None:

@@ -15,10 +15,10 @@ FIELDS: dict[CardField, str] = {
     "time_left": "the number of steps that it will make, and its estimated time left",
     "links": "the members to which it is connected",
     "waiting": "the members for which it waits, and why",
-    "scores": "the number of its validation rows (all rows, for an exact regression), and the loss and main metric on them",
+    "scores": "the number of its validation examples (all, for an exact regression), and the loss and main metric on them",
     "curve": "that metric at earlier steps",
     "gain": "how the model compares with one that it has trained alone",
-    "test": "the number of its test rows, and the figures that its script measures on them for each model",
+    "test": "the number of its test examples, and the metrics that its script measures on them for each model",
     "failure": "the step and the type of exception if its training fails, but never the message",
     "script": "a digest of its script",
 }
@@ -42,5 +42,5 @@ class CardsConfig(StrictModel):
     """What is on the card: any of `progress`, `time_left`, `links`, `waiting`, `failure`, `script`, `scores`, `curve`,
     `gain` and `test`. The last four are measured on the site's data, so a site with `[privacy]` cannot list them."""
     min_rows: PositiveInt = FEW_ROWS
-    """With fewer validation rows than this, or an unknown number, `scores`, `curve` and `gain` are left off the card.
-    With fewer test rows, `test` is."""
+    """With fewer validation examples than this, or an unknown number, `scores`, `curve` and `gain` are left off the card.
+    With fewer test examples, `test` is."""

@@ -101,7 +101,7 @@ class ModelTable:
     def lines(self) -> Iterator[str]:
         """For a terminal: a block for each metric, or several if the sites do not fit side by side."""
         for metric in self.metrics:
-            names = [f"test {metric} at", *(row.name for row in self.rows), "test rows"]
+            names = [f"test {metric} at", *(row.name for row in self.rows), "test examples"]
             block = first = [name.ljust(max(map(len, names))) for name in names]
             for site in self.sites:
                 column = [site, *(row.text(site, metric) for row in self.rows), self.num_rows(site)]

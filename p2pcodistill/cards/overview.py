@@ -256,7 +256,7 @@ class Overview:
     """Whether the model is an exact regression. The steps on cards then count sums, and are not shown."""
     lacking: str = ""
     """Whose rows the result lacks, as a sentence."""
-    examples: str = "rows"
+    examples: str = "examples"
     """What the task calls its examples."""
     consensus: ConsensusSaved | None = None
     testing_members: tuple[str, ...] = ()

@@ -20,7 +20,7 @@ with one RUN:
 with several RUNs:
   Compares the runs: loss curves over steps, seconds and bytes, the differences
   from a baseline for each seed, and the settings in which the runs differ. Runs
-  with a different task or different held-out data are shown separately.
+  with a different task or different validation data are shown separately.
 
 examples:
   p2pcodistill report runs/latest

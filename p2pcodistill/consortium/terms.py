@@ -117,14 +117,12 @@ def _on_its_card(config: NodeConfig) -> Iterator[str]:
         yield "none: with --cards, the members could see its progress, and how good the model is here"
         return
     for name in dict.fromkeys(config.cards.fields):
-        least = (
-            f", if it has at least {config.cards.min_rows} {'test' if name == 'test' else 'validation'} rows"
-        )
+        least = f", if it has at least {config.cards.min_rows} {'test' if name == 'test' else 'validation'} examples"
         yield FIELDS[name] + (least if name in FIGURES else "")
     if "gain" in config.cards.fields and config.trains and not config.trains_baseline:
         yield "no comparison with training alone, unless its node is started with --baseline"
     if config.has_own_training and config.trains and {"scores", "curve", "gain"} & {*config.cards.fields}:
-        yield "no figure of its validation, unless its script tells the rows: log(val_loss=..., num_rows=...)"
+        yield "no validation metric, unless its script counts the examples: log(val_loss=..., num_rows=...)"
 
 
 def _what_is_served(config: NodeConfig) -> Iterator[str]:
@@ -170,7 +168,7 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         yield "the mean, standard deviation and share of gaps of its numeric columns, unless task.scales has them"
         yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:
-        examples = config.task.examples_name if config.uses_task else "rows"
+        examples = config.task.examples_name if config.uses_task else "examples"
         yield (
             f"its number of training {examples}, rounded"
             if global_model.weight is None

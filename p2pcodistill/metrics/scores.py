@@ -16,10 +16,10 @@ FEW_ROWS = 50
 
 
 def few_rows_caveat(num_rows: int) -> str | None:
-    """What to show beside a figure that rests on `num_rows` rows; None if they are enough."""
+    """What to show beside a figure that rests on `num_rows` examples; None if they are enough."""
     if num_rows >= FEW_ROWS:
         return None
-    return f"only {counted(num_rows, 'row')}"
+    return f"only {counted(num_rows, 'example')}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
     elif history.is_undefined:
         yield "has sound weights, but its last validation metric is undefined (NaN)."
     elif history.final_val_loss is None or not math.isfinite(history.final_val_loss):
-        yield "diverged: its last held-out loss is not finite."
+        yield "diverged: its last validation loss is not finite."
     elif not history.reached_end:
         got_to = step_in_words(history.num_steps, history.state.num_steps or num_steps)
         yield f"did not finish: it got to step {got_to}."

@@ -70,7 +70,7 @@ class RecordedRun:
     settings: Mapping[str, str]
     """The whole configuration, by dotted key."""
     configuration_text: str
-    examples: str = "rows"
+    examples: str = "examples"
     """What the task calls its examples."""
 
     @property

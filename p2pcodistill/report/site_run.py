@@ -122,7 +122,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         ),
         settings=settings,
         configuration_text=text,
-        examples="rows" if described.group.script else described.task.examples_name,
+        examples="examples" if described.group.script else described.task.examples_name,
     )
 
 

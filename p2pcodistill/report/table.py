@@ -62,8 +62,8 @@ def headline(summary: Summary) -> str:
         for kind, value in summary["final_metric"].items()
         if value is not None
     ]
-    sentences = [f"The final held-out {metric_in_words(metric)} is {', '.join(scored)}."] if scored else []
-    sentences.append(f"The final held-out {loss_in_words(unit, 'loss, in {},')} is {', '.join(told)}.")
+    sentences = [f"The final validation {metric_in_words(metric)} is {', '.join(scored)}."] if scored else []
+    sentences.append(f"The final validation {loss_in_words(unit, 'loss, in {},')} is {', '.join(told)}.")
     if summary["gap_closed_ratio"] is not None:
         sentences.append(_gap_sentence(summary))
     elif not summary["has_gap"]:
@@ -148,8 +148,8 @@ def _site_headline(summary: Summary) -> str:
     if value is not None and (metric != "accuracy" or 0 <= value <= 1):  # a script may log it in another unit
         few = values["num_held_out"] and few_rows_caveat(values["num_held_out"])
         where += f", on {few}" if few else ""
-        return f"The held-out {metric_in_words(metric)} of {site} is {score(metric, value)} {where}; its {name} {shown}."
-    return f"The held-out {name} of {site} {shown} {where}."
+        return f"The validation {metric_in_words(metric)} of {site} is {score(metric, value)} {where}; its {name} {shown}."
+    return f"The validation {name} of {site} {shown} {where}."
 
 
 def _gap_sentence(summary: Summary) -> str:
@@ -222,7 +222,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
         # Language models have none; it is the last to leave.
         Column(metric_in_words(metric), [score(metric, of["metrics"].get(metric)) for of in sites], leaves=9),
         Column(
-            "held-out\n" + loss_in_words(summary["loss_unit"], "{}"),
+            "val\n" + loss_in_words(summary["loss_unit"], "{}"),
             [number(values["final_val_loss"], 3) for values in sites],
         ),
         Column(

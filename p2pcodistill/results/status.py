@@ -119,5 +119,5 @@ def result_news(event: SiteMetrics | ModelSaved | ModelTested | ModelNotTested) 
             told = f"the kept model is in {event.path}"
         case _:
             figures = ", ".join(f"{name} {figure_in_words(value)}" for name, value in event.figures.items())
-            told = f"{model_in_words(event.kind, event.owner)} has {figures} on {counted(event.num_rows, 'test row')}"
+            told = f"{model_in_words(event.kind, event.owner)} has {figures} on {counted(event.num_rows, 'test example')}"
     return printable(told, max_characters=4000)

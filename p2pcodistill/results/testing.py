@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from p2pcodistill.federated.cross_site.evaluation import CrossSite
 
 Test: TypeAlias = Callable[[Any], tuple[Mapping[str, Any], Any] | None]
-"""`test(model)` returns named figures, and the number of rows that they were measured on."""
+"""`test(model)` returns named figures, and the number of examples that they were measured on."""
 Scores: TypeAlias = tuple[dict[str, float], int]
 
-FORM = 'named figures and the number of rows, such as ({"auc": 0.91}, 200)'
+FORM = 'named figures and the number of examples, such as ({"auc": 0.91}, 200)'
 DIVERGED = "its weights are not finite, as its training has diverged"
 _INDEPENDENT = (
     "test= gives the same figures for random weights: let it score the model that it is given, and not a moving average "
@@ -81,7 +81,7 @@ def read_result(result: object) -> Scores:
     """The figures and the rows that `test` has returned. An undefined figure is NaN. Raises ConfigError."""
     if not (isinstance(result, tuple | list) and len(result) == 2 and isinstance(result[0], Mapping)):
         raise ConfigError(f"test has returned a {type(result).__name__}: let it return {FORM}")
-    figures, num_rows = result[0], _number("the number of rows", result[1])
+    figures, num_rows = result[0], _number("the number of examples", result[1])
     if not 0 < len(figures) <= MAX_FIGURES:
         raise ConfigError(f"test has returned {len(figures)} figures: let it return 1 to {MAX_FIGURES}")
     for name in figures:
@@ -90,7 +90,7 @@ def read_result(result: object) -> Scores:
                 f"test has called a figure {name!r}: choose a name of 1 to {MAX_FIGURE_NAME_CHARS} printable characters"
             )
     if not (num_rows.is_integer() and 0 < num_rows < _MAX_ROWS):
-        raise ConfigError(f"test has counted {num_rows:g} rows: let it return {FORM}")
+        raise ConfigError(f"test has counted {num_rows:g} examples: let it return {FORM}")
     return {str(name): _number(repr(name), value) for name, value in figures.items()}, int(num_rows)
 
 

@@ -100,7 +100,7 @@ def test_a_private_site_is_not_advised_a_baseline_which_it_cannot_have() -> None
 def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
     close = replace(COMPARED, losses={"own": 0.43214, "global": 0.43208}, num_rows=12)
     told = Advice(close, is_private=True).in_words
-    assert "on only 12 validation rows is 0.43214, against 0.43208 for the global model" in told
+    assert "on only 12 validation examples is 0.43214, against 0.43208 for the global model" in told
     assert told == Naming("within chance", "personalised model", "better")
     assert "must not leave the site" in told
 

@@ -189,7 +189,7 @@ def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
     lima, tokyo, _ = overview.members
     assert (lima.state, tokyo.state) == ("not connected", "silent for 10 min")
     assert tokyo.waiting == "waits for lima to finish"
-    assert tokyo.score.startswith("accuracy 0.864 (0.5") and tokyo.score.endswith("; only 12 rows)")
+    assert tokyo.score.startswith("accuracy 0.864 (0.5") and tokyo.score.endswith("; only 12 examples)")
     assert overview.gains == "Against training alone, better: tokyo; not known: lima, berlin."
 
 
@@ -227,7 +227,7 @@ def test_a_curve_stays_short_keeps_its_ends_and_forgets_steps_that_are_repeated(
 
 
 def test_a_live_line_has_the_metric_of_the_task() -> None:
-    assert "held-out 0.432 so far, accuracy 0.864 (only 12 rows)" in describe(
+    assert "val loss 0.432 so far, accuracy 0.864 (only 12 examples)" in describe(
         state_of("tokyo", training_events(12))
     )
 
@@ -256,7 +256,7 @@ def test_views_of_a_global_model_speak_of_members_and_contributions() -> None:
         history.state
     )
     headings, (row,) = _lay_out([("tokyo", history.state)], 160)
-    assert "accuracy" in headings[1].plain and "0.864 (12 rows)" in row.plain
+    assert "accuracy" in headings[1].plain and "0.864 (12 examples)" in row.plain
     told = headline(summarise("run", [ArmResult("together", "codistilled", 0, {"tokyo": history})], 200))
     assert "86.4% for the global model" in told and "codistil" not in told
 

@@ -75,7 +75,7 @@ def test_all_members_show_one_table_and_one_digest() -> None:
             "model of berlin  0.7000  0.5000  0.6000",
             "model of tokyo   0.4100  0.8100  0.6100",
             "consensus model  0.6000  0.7000  0.8000",
-            "test rows           100     101     102",
+            "test examples       100     101     102",
         ]
         (note,) = overview.table_notes
         assert "c0c0" in note and "all members" in note and not overview.problems

@@ -96,7 +96,7 @@ def test_many_rows_in_groups_have_the_interval_of_single_rows() -> None:
 
 
 def test_a_few_rows_say_so_and_prove_no_perfection() -> None:
-    assert str(proportion(10, 12)) == "0.833 (0.552 to 0.953; only 12 rows)"
+    assert str(proportion(10, 12)) == "0.833 (0.552 to 0.953; only 12 examples)"
     assert proportion(100, 120).caveat is None
     for classes in ("ab", "abc"):
         labels_N = np.arange(6) % len(classes)

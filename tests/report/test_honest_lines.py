@@ -241,7 +241,7 @@ def test_a_line_of_progress_keeps_what_matters_within_120_columns() -> None:
     lines = lines_of(*MET, *AVERAGED, *busy, at(400), Evaluated(400, 0.25, 0.0))
     assert max(map(len, lines)) <= 120
     assert lines[-1].endswith(
-        "training, step 400/1000, held-out 0.250, averages with lagos and tokyo, 1:00 left"
+        "training, step 400/1000, val loss 0.250, averages with lagos and tokyo, 1:00 left"
     )
 
 

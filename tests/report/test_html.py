@@ -173,7 +173,7 @@ def test_a_classifiers_page_leads_with_accuracy_and_its_tables_of_sites_are_narr
     text, _ = write(make_arms(seeds=(0, 1), metrics=metrics))
 
     tiles = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd></div>", text)
-    assert tiles[0] == ("held-out accuracy; alone 80.0%", "90.0%")
+    assert tiles[0] == ("validation accuracy; alone 80.0%", "90.0%")
     assert tiles[1][0] == Naming("pooled site", "read less")
     training, exchange = text.partition("<h2>Sites</h2>")[2].split("</table>")[:2]
     headings = [re.findall(r'scope="col">(.*?)<', table) for table in (training, exchange)]
@@ -199,7 +199,8 @@ def test_a_page_leads_with_the_metric_of_the_task_and_ends_with_transport(
     text, page = write(arms, comparison=section)
 
     assert (
-        f"The final held-out {name} is 0.800 for codistilled sites, 0.500 for local-only sites." in page.text
+        f"The final validation {name} is 0.800 for codistilled sites, 0.500 for local-only sites."
+        in page.text
     )
     assert f"codistilled0.800{worst}{best}" in page.text
     assert (section["arms"].headings[1], section["arms"].rows[0][1]) == (name, "0.800")

@@ -84,7 +84,7 @@ def test_a_site_that_has_tied_is_told_why_and_how_to_load_the_lone_model() -> No
         *map(str.rstrip, lines[:12])
     ] == [
         "",
-        "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
+        "berlin: finished, step 60/60, val loss 0.398, sent 36.0 kB, received 34.5 kB",
         "berlin has averaged with tokyo (9 averaging steps).",
         "Final validation: val_loss 0.3983 (baseline 0.3660).",
         "Against the local-only baseline, site berlin remained inconclusive (too few",

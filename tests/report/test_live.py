@@ -93,7 +93,7 @@ def test_plain_lines_come_with_changes_of_state_and_at_evaluations(clock, stream
     assert lines[0] == "title"
     assert lines[1] == "alone berlin: starting, step 0/2000"
     assert [line.split("step ")[1].split("/")[0] for line in lines[2:-1]] == ["50", "200", "350", "500"]
-    assert lines[-1] == "alone berlin: finished, step 500/2000, loss 1.250, held-out 2.000"
+    assert lines[-1] == "alone berlin: finished, step 500/2000, loss 1.250, val loss 2.000"
 
 
 @pytest.mark.parametrize(("status", "num_lines"), [(137, 1), (0, 0)])
@@ -263,14 +263,13 @@ def test_the_screen_shows_everything_at_100_columns(groups):
     assert [line for line in lines if line in groups] == list(groups)
 
 
-@pytest.mark.parametrize(
-    ("num_columns", "gone"), [(80, ["peers"]), (60, ["peers", "loss", "received", "/s"])]
-)
+@pytest.mark.parametrize(("num_columns", "gone"), [(80, ["peers"]), (60, ["peers", "received", "/s"])])
 def test_a_narrow_screen_goes_without_what_is_dispensable(groups, num_columns, gone):
     lines = plain(screen("title", groups, num_columns, 24))
     assert max(map(len, lines)) <= num_columns
-    for heading in ("step", "out", "sent", "left"):
+    for heading in ("step", "loss", "sent", "left"):
         assert heading in lines[2]
+    assert "val" in lines[1] and "1.533" not in lines[4]
     assert not any(heading in lines[2] for heading in gone)
     assert "1.610" in lines[4] and "tokyo 50" in lines[4]
 
@@ -341,7 +340,7 @@ def test_what_has_ended_folds_first(groups):
         site.update(to_record(NodeStopped("x", "finished")))
     lines = plain(screen("title", groups, 100, 11))
     assert len(lines) <= 10
-    assert any(line.startswith("alone  2 sites finished, held-out 1.7") for line in lines)
+    assert any(line.startswith("alone  2 sites finished, val loss 1.7") for line in lines)
     assert sum("━" in line for line in lines) == 3
 
 

@@ -253,7 +253,7 @@ def test_describe_says_what_is_known_and_nothing_else():
         Evaluated(60, 1.5, 0.1),
     )
     assert describe(progress) == (
-        "training, step 60/100, loss 1.250, held-out 1.500, teacher tokyo is loaded, 1/1 peers, "
+        "training, step 60/100, loss 1.250, val loss 1.500, teacher tokyo is loaded, 1/1 peers, "
         "sent 1.6 MB, received 800.0 kB, checkpoints compressed to 5.6% of the size of 16-bit weights, "
         "10.0 steps/s, 0:04 left"
     )

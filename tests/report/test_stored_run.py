@@ -68,7 +68,7 @@ def test_a_script_that_logs_only_its_training_loss_gets_a_report_and_so_do_its_c
 
     page = (tmp_path / "report.html").read_text()
     assert "berlin has finished, after step 600." in page
-    assert "Training loss" in page and "Held-out loss" not in page
+    assert "Training loss" in page and "Validation loss" not in page
     assert page == Naming("berlin", "workers again")
     with pytest.raises(RunFolderError, match="no held-out loss"):
         compare_runs([read_site_run(STORED_RUN, "a"), read_site_run(tmp_path, "b")])

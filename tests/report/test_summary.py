@@ -110,7 +110,7 @@ def test_a_missing_arm_leaves_the_gap_untold(missing):
 def test_a_run_that_was_not_to_have_a_gap_does_not_miss_it(num_arms):
     summary = summarise("claim", simple_arms()[:num_arms], 100, has_gap=False)
     assert (summary["notes"], summary["gap_closed_ratio"]) == ([], None)
-    assert headline(summary).startswith("The final held-out loss")
+    assert headline(summary).startswith("The final validation loss")
     assert "gap" not in headline(summary)
 
 

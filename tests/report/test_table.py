@@ -16,7 +16,7 @@ from p2pcodistill.report.table import headline, table
 
 def test_the_headline_of_a_good_run(make_arms):
     assert headline(summarise("pair", make_arms(), 2000)) == (
-        "The final held-out loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for local-only sites, 1.479 for "
+        "The final validation loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for local-only sites, 1.479 for "
         "one site with all data pooled. Pooling the data lowers the local-only sites' loss by 0.122. "
         "Codistillation lowers it by 0.116, "
         "which is 95% of that. "
@@ -134,7 +134,7 @@ def test_the_table_in_markdown_is_whole(make_arms):
     arms[1].sites["berlin"].finished, arms[1].sites["berlin"].evaluations = False, []
     caption, _, headings, *rows = table(summarise("pair", arms, 2000)).markdown().splitlines()
     assert caption.startswith("\\* did not finish"), "escaped, so that it is not a list"
-    assert "| held-out nats/byte |" in headings and "| received |" in headings and "| steps/s |" in headings
+    assert "| val nats/byte |" in headings and "| received |" in headings and "| steps/s |" in headings
     assert {row.replace("\\|", "").count("|") for row in rows} == {headings.count("|")} and len(rows) == 6
 
 
@@ -182,7 +182,7 @@ def test_a_classifier_leads_with_its_accuracy(make_arms):
 
     own = replace(arms[0], sites={"berlin": arms[0].sites["berlin"]})
     assert headline(summarise("berlin", [own], 2000, is_compared=False)) == (
-        "The held-out accuracy of berlin is 90.0% in the end; its loss is 1.473 nats/byte."
+        "The validation accuracy of berlin is 90.0% in the end; its loss is 1.473 nats/byte."
     )
 
 

@@ -228,7 +228,7 @@ def test_the_run_of_a_single_site_is_reported(runs: dict[str, Path], tmp_path: P
     shown = told(folder)
     summary = json.loads((folder / "summary.json").read_text())
     final = summary["arms"][0]["sites"]["berlin"]["final_val_loss"]
-    assert f"The held-out loss of berlin is {final:.3f} nats/byte in the end." in " ".join(shown.split())
+    assert f"The validation loss of berlin is {final:.3f} nats/byte in the end." in " ".join(shown.split())
     assert summary["notes"] == [] and "Who learnt from whom" in (folder / "report.html").read_text()
     assert "hidden_size" in (folder / "report.html").read_text()
     # A single site and a simulation with the same held-out text, which only the predictions show.
@@ -268,7 +268,7 @@ def test_a_script_that_still_runs_is_not_finished(runs: dict[str, Path], tmp_pat
         log.begin()
         events.write(Evaluated(step, 2.5, 0.0))
         shown = " ".join(told(folder).split())
-        assert f"The held-out loss of berlin is 2.500 as logged at step {step}." in shown
+        assert f"The validation loss of berlin is 2.500 as logged at step {step}." in shown
         assert f"berlin: not finished, at step {step}" in shown and f"{step} of" not in shown
     log.end(100, is_finished=True, exchange_s=0.0)
     events.close()

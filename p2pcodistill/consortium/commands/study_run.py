@@ -27,7 +27,7 @@ from p2pcodistill.federated.privacy.ledger import charged_before
 _DOUBTS = {
     "changed": "which has changed during an earlier run: if you did that, `touch` it between two runs. Otherwise, let "
     "the script keep it in p2pcodistill.site().folder, or add its folder to group.shared_folders",
-    "replaced": "and has then saved under such a name: if the file is from a trial, it may know this run's test rows, "
+    "replaced": "and has then saved under such a name: if the file is from a trial, it may know this run's test examples, "
     "so move it away, and have the run repeated",
 }
 

@@ -44,7 +44,7 @@ ERRORS = {
 """By cause: what is said in place of the words for the stage `error`."""
 DOUBTS = {
     "replaced": "its script has loaded weights and saved under their name, so they may be from a trial that knows the "
-    "test rows",
+    "test examples",
     "changed": "its script has read a file that has changed during an earlier run, outside the site's "
     "group.shared_folders",
 }

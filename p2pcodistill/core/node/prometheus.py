@@ -66,7 +66,7 @@ def metrics_of(
         yield _metric("waits_for", "1 for each site that this one waits for.", ["peer", "reason"], awaited)
         yield single("gives_up_in_seconds", "Time until that wait times out.", wait.left_s(now_s))
     yield single("loss", "Training loss, averaged since the last report.", state.loss)
-    yield single("held_out_loss", "Loss on held-out data.", state.val_loss)
+    yield single("held_out_loss", "Validation loss.", state.val_loss)
     yield for_each("activity", "time_seconds_total", "Time of the run, across restarts.", state.times.seconds)
     yield for_each("activity", "time_share", "The same, as fractions of the total.", state.times.shares)
     peers = {

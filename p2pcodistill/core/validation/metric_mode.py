@@ -133,7 +133,7 @@ class MetricModes:
             ):
                 self._judge.warn(
                     f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are judged partly by chance: "
-                    "let it read the same rows with the same masks or crops, as a loader does without persistent_workers",
+                    "let it read the same examples with the same masks or crops, like a loader without persistent_workers",
                     topic="repeat",
                 )
         was_score = self._judge.has_score

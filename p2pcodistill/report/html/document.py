@@ -189,7 +189,7 @@ def _tiles(summary: Summary) -> list[tuple[str, str]]:
         f"{kind} {score(metric, finals[kind])}" for kind in ("alone", "pooled") if finals[kind] is not None
     ]
     read_less = "; the pooled site has read less" if has_pooled_read_less(summary) else ""
-    name = f"held-out {metric_in_words(metric)}" + (f"; {', '.join(others)}" if others else "")
+    name = f"validation {metric_in_words(metric)}" + (f"; {', '.join(others)}" if others else "")
     gap, steps = summary["gap_closed_ratio"], summary["steps_to_baseline_loss_ratio"]
     tiles = [
         (score(metric, finals["codistilled"]), name),
@@ -244,7 +244,7 @@ def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, 
         metric_in_words(metric): score(metric, values["metrics"].get(metric)),
         "balanced accuracy": percent(values["metrics"].get("balanced_accuracy"), 1),
         "validation examples, and the interval of the accuracy": _rows_and_interval(values),
-        f"final held-out {loss_in_words(loss_unit)}": number(values["final_val_loss"], 3),
+        f"final validation {loss_in_words(loss_unit)}": number(values["final_val_loss"], 3),
         "calibration error": percent(values["metrics"].get("calibration_error"), 1),
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),
         "data passes": number(values["data_passes"], 2),
@@ -324,7 +324,7 @@ def quality_table(summary: Summary) -> dict[str, Any]:
     for arm in summary["arms"]:
         by_arm.setdefault(arm["name"], []).append(arm["sites"])
     rows = [[arm, *_cells(metric, seeds)] for arm, seeds in by_arm.items()]
-    return {"headings": ["arm", f"held-out {name}", "worst site", "best site"], "rows": rows}
+    return {"headings": ["arm", f"validation {name}", "worst site", "best site"], "rows": rows}
 
 
 def _cells(metric: str, seeds: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Held-out loss over steps: the picture of what codistillation gains.
+"""Validation loss over steps: the picture of what codistillation gains.
 
 The line style shows the arm. If there are several arms of one kind, the first is drawn strongest, and marked.
 """
@@ -47,7 +47,7 @@ EARLY_SHARE = 0.2
 
 
 def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
-    """Held-out loss over steps, for every site of every arm.
+    """Validation loss over steps, for every site of every arm.
 
     With several seeds, a line is their mean and its band their range. A horizontal line is the lowest mean loss of the first
     lone arm, with a mark where each site of the first codistilled arm first reaches it. If there are too many lines to tell
@@ -69,8 +69,8 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
         axes.set_xlim(0, last_step)
         axes.set_ylim(*_loss_range(shown))
         axes.set_xlabel("step")
-        axes.set_ylabel("held-out " + loss_in_words(summary["loss_unit"], "loss ({})"))
-        axes.set_title("Held-out loss of every site" if summary["is_compared"] else "Held-out loss")
+        axes.set_ylabel("validation " + loss_in_words(summary["loss_unit"], "loss ({})"))
+        axes.set_title("Validation loss of every site" if summary["is_compared"] else "Validation loss")
         axes.xaxis.set_major_locator(MaxNLocator(nbins=8, steps=[1, 2, 5, 10], integer=True))
         _mark_start(axes, arms, last_step)
         if "against_alone" not in summary:  # a script's sites may validate on different data
@@ -80,7 +80,7 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
 
 
 def training_curve(history: SiteHistory) -> Figure:
-    """The training loss of one site over steps: for a script that logs no held-out loss."""
+    """The training loss of one site over steps: for a script that logs no validation loss."""
     with style():
         figure, (axes,) = new_figure(9.0, 3.9)
         axes.plot(*zip(*history.losses, strict=True), color=SITE_COLOURS[0])

@@ -73,7 +73,7 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     how = f"with {', '.join(map(named, tried.teachers))} after the last step"
     losses = f"from {tried.own_loss:.3f} to {tried.loss:.3f}"
     if tried.is_kept:
-        return f"averaged its weights {how}, which took its held-out loss {losses}"
+        return f"averaged its weights {how}, which took its validation loss {losses}"
     if tried.loss < tried.own_loss:
         return f"took a neighbour's weights, which were better than the average {how}"
-    return f"did not average its weights {how}: that would have taken its held-out loss {losses}"
+    return f"did not average its weights {how}: that would have taken its validation loss {losses}"

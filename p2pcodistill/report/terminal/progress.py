@@ -182,7 +182,7 @@ def _parts_of(progress: SiteState, now_s: float | None) -> Iterator[tuple[_Need,
         yield _Need.TRAINING if progress.val_loss is not None else _Need.RESULT, f"loss {progress.loss:.3f}"
     if progress.val_loss is not None:
         is_ending = progress.step == progress.num_steps and not progress.has_finished
-        yield _Need.RESULT, f"held-out {progress.val_loss:.3f}{' so far' if is_ending else ''}"
+        yield _Need.RESULT, f"val loss {progress.val_loss:.3f}{' so far' if is_ending else ''}"
     if metric := main_metric_in_words(progress):
         yield _Need.OTHERS, metric
     if progress.neighbours and progress.state not in ENDED:

@@ -164,7 +164,7 @@ _HEADINGS = {
     "state": ("", "state"),
     "step": ("", "step"),
     "loss": ("", "loss"),
-    "val_loss": ("held-", "out"),
+    "val_loss": ("val", "loss"),
     "metric": ("", ""),
     "stale": ("stale", "steps"),
     "peers": ("", "peers"),
@@ -282,7 +282,7 @@ def _metric(scores: ScoreState) -> str:
     if scores.metric is None or scores.metric == LOSS or scores.is_outdated:
         return ABSENT
     is_few = scores.num_rows is not None and scores.num_rows < FEW_ROWS
-    return show(scores.figures[scores.metric]) + (f" ({scores.num_rows} rows)" if is_few else "")
+    return show(scores.figures[scores.metric]) + (f" ({scores.num_rows} examples)" if is_few else "")
 
 
 def _of(step: int, num_steps: int | None) -> str:
@@ -330,7 +330,7 @@ def _fold_rank(sites: Iterable[SiteState]) -> int:
 def _fold(sites: Mapping[str, SiteState]) -> str:
     states = " and ".join(dict.fromkeys(progress.state for progress in sites.values()))
     losses = [progress.val_loss for progress in sites.values() if progress.val_loss is not None]
-    mean = f", held-out {sum(losses) / len(losses):.3f}" if losses else ""
+    mean = f", val loss {sum(losses) / len(losses):.3f}" if losses else ""
     return f"{counted(len(sites), 'site')} {states}{mean}"
 
 

@@ -239,7 +239,7 @@ class SiteStatus:
         if not state.is_exact:
             yield "step", f"{state.step}{of}{pace}{left}"
             training = "" if state.loss is None and state.counts_steps else f"{number(state.loss, 3)}, "
-            yield "loss", f"{training}held-out {number(state.val_loss, 3)}"
+            yield "loss", f"{training}validation {number(state.val_loss, 3)}"
         if shares := time_in_words(state):
             yield "time", f"{shares} (of {duration(state.times.total_s)} measured)"
         if metric := main_metric_in_words(state):

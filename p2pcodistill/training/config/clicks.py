@@ -19,6 +19,7 @@ MalformedRows: TypeAlias = Literal["error", "skip", "pad"]
 class ClicksConfig(DataSource):
     """The click-through task: a dense network over integers and hashed categories, as in the paper (Anil et al. 2018)."""
 
+    examples_name = "rows"
     local_keys = frozenset(
         {
             "max_examples",

@@ -29,6 +29,7 @@ Value = Annotated[
 class TableConfig(DataSource):
     """The table task: predicts a class or a number from the other columns of a row."""
 
+    examples_name = "rows"
     local_keys = frozenset(
         {
             *("label_column", "time_column", "exposure_column", "features", "ignored_columns"),

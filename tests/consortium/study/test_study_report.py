@@ -204,6 +204,7 @@ def compared(metric: str = "auc") -> list[StudyRun]:
 )
 def test_status_says_who_ended_worse_and_mixes_no_sites_in_a_row_of_means(metric: str, finding: str) -> None:
     told = " ".join(status(*compared(metric)).split())
+    assert "local-only" in told and "lone" not in told.split()
     assert f"In mean test {metric}, {finding} than alone." in told and "alone has come from lima." in told
     assert (
         "berlin 0.8000 0.7000 0.6000 -0.1000 1 of 2" in told and "mean of the 3 that train – 0.6000 –" in told

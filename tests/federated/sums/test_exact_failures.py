@@ -27,7 +27,7 @@ def test_a_member_that_alone_has_completed_a_middle_sum_is_awaited_until_its_par
     told = [
         event for name in ("training-started", "evaluated") for site, event in events[name] if site == "lima"
     ]
-    assert describe(SiteHistory.of(map(to_record, told)).state).startswith("fitting, exact fit, held-out")
+    assert describe(SiteHistory.of(map(to_record, told)).state).startswith("fitting, exact fit, val loss")
 
 
 def test_one_of_two_dies_in_the_middle_and_the_other_fits_with_a_latecomer_once_it_has_retired_the_first(

@@ -79,7 +79,7 @@ def test_a_handful_of_rows_say_so(
     tumours[::50].to_csv(tmp_path / "few.csv", index=False)
     assert run("evaluate", model, tmp_path / "few.csv") == 0
     lines = capsys.readouterr().out.splitlines()
-    assert "too few" in lines[0] and lines[2].startswith("accuracy") and "only 12 rows" in lines[2]
+    assert "too few" in lines[0] and lines[2].startswith("accuracy") and "only 12 examples" in lines[2]
     assert any(line.startswith("true \\ predicted") for line in lines)
 
 

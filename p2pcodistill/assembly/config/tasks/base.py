@@ -70,7 +70,7 @@ class DataSource(StrictModel):
     is_built_in: ClassVar[bool] = True
     may_count_classes: ClassVar[bool] = True
     """False for a task that never offers `class_counts`, so that no site can tell how frequent classes are."""
-    examples_name: ClassVar[str] = "rows"
+    examples_name: ClassVar[str] = "examples"
     """What people call the examples that the task counts."""
 
     data: tuple[Path, ...] = ()

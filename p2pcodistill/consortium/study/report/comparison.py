@@ -1,4 +1,4 @@
-"""What a study was made to find out: how the lone, the site's and the consensus model compare, at each site and setting."""
+"""What a study was made to find out: how the local-only baseline, the site's model and the consensus model compare."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.results.status import figure_in_words
 
-MODELS = {"lone_": "lone model", "": "site's model", "consensus_": "consensus model"}
+MODELS = {"lone_": "local-only baseline", "": "site's model", "consensus_": "consensus model"}
 """By the prefixes of their figures."""
 _IS_HIGHER_BETTER = (
     MAIN_METRICS
@@ -52,7 +52,7 @@ class StudyComparison:
         return _IS_HIGHER_BETTER.get(self.figure.partition("_")[2].lower().removeprefix("test_"))
 
     def _differences(self, group: Replicates, site: str) -> list[float]:
-        """Of the site's model from the lone one, in the runs that have both. Empty if a figure is undefined."""
+        """Of the site's model from its baseline, in the runs that have both. Empty if a figure is undefined."""
         own, lone = group.told(self.figure, site), group.told(f"lone_{self.figure}", site)
         pairs = [(own[run], lone[run]) for run in own if run in lone]
         found = [one - other for one, other in pairs if one is not None and other is not None]
@@ -79,7 +79,7 @@ class StudyComparison:
         settings, runs, sites, *figures = zip(*rows, strict=True)
         worse = "lower" if self._is_higher_better is None else "worse"
         headings = [name.replace(" ", "\n") for name in MODELS.values()]
-        headings += ["site's\nminus lone", f"runs {worse}\nthan alone"]
+        headings += ["site's minus\nbaseline", f"runs {worse}\nthan alone"]
         columns = [
             Column("setting", settings, is_text=True, leaves=1),
             Column("complete\nruns", runs, leaves=0),

@@ -39,8 +39,8 @@ _TITLES = {
     "val_": "Validation {}, as each script last logged it",
     "test_": "Test {} of the model with which each site has ended",
     "consensus_test_": "Test {} of the consensus model",
-    "lone_test_": "Test {} of each site's lone model",
-    "lone_val_": "Validation {} of each site's lone model",
+    "lone_test_": "Test {} of each site's local-only baseline",
+    "lone_val_": "Validation {} of each site's local-only baseline",
 }
 
 
@@ -206,7 +206,7 @@ def _notes(results: StudyResults) -> Iterator[str]:
         if whom:
             yield (
                 f"No {kind} figures have come from {', '.join(whom)}. A site tells them if, during the run, it has "
-                f'"{field}" in cards.fields, and its script {how} with at least cards.min_rows rows.'
+                f'"{field}" in cards.fields, and its script {how} with at least cards.min_rows examples.'
             )
 
 
@@ -241,4 +241,4 @@ def _write_runs(results: StudyResults, path: Path) -> Iterator[str]:
     ]
     if rows:
         write_table(path, [{heading: [row[heading] for row in rows] for heading in rows[0]}])
-        yield f"All figures of all runs are in {path}"
+        yield f"All metrics of all runs are in {path}"

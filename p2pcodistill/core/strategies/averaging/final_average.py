@@ -148,7 +148,7 @@ class FinalAverage:
             loss, fresh = self._try_fresh(evaluate, self._loss(evaluate))
             if loss < own_loss:
                 why = f"their mean of step {recent.step} was undone at the end, "
-                why += f"which lowered the held-out loss by {own_loss - loss:.2g}"
+                why += f"which lowered the validation loss by {own_loss - loss:.2g}"
                 self._report(WeightsKept(step, recent.teacher, *recent.version, why))
                 own, own_loss, own_fresh = before, loss, fresh
         # The teachers of each candidate, and whether the student is part of it.

@@ -313,7 +313,7 @@ class TeacherTracker:
             case FinalMeanTried():
                 for teacher in map(self.of, event.teachers):
                     if teacher.idle and not (event.is_kept or teacher.has_given_weights):
-                        teacher.unmoved = "the final average did not lower the held-out loss"
+                        teacher.unmoved = "the final average did not lower the validation loss"
             case LossUseChanged():
                 self._is_loss_used = event.is_used
                 for teacher in self.teachers.values():

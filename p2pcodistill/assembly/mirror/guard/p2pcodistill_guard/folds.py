@@ -94,7 +94,7 @@ class Fold:
             file = files[-1] if files else self._last_loaded or "a checkpoint"
             self.stop(
                 "resumed",
-                f"the script resumes from {file}, which this run has not written, and which may know its test rows: move "
+                f"the script resumes from {file}, which this run has not written, and that may know its test examples: move "
                 "that checkpoint and those beside it away. Of a pretrained model, load only the weights",
             )
 
