@@ -46,7 +46,7 @@ def test_the_models_that_0_1_0_has_compared_are_in_one_comparison():
         0.7,
     ]
     assert advice.in_words.startswith(
-        "use the personalised model at this site: its loss on 731 validation rows is 0.400"
+        "use the personalised model at this site: its loss on 731 validation examples is 0.400"
     )
     assert "no confidence interval" in advice.in_words
 

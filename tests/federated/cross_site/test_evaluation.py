@@ -252,7 +252,7 @@ def ruin(model):
     [
         (ruin, "ValueError: only one class"),
         (lambda _: sys.exit(1), "SystemExit"),
-        (lambda _: {"auc": 0.5}, "number of rows"),
+        (lambda _: {"auc": 0.5}, "number of examples"),
         (lambda _: ({"auc": ROWS}, 8), "single number"),
         (lambda _: ({"\x1b[2J": 1}, 8), "printable"),
         (lambda _: ({"auc": 1}, 0), "0 rows"),
