@@ -255,7 +255,7 @@ def ruin(model):
         (lambda _: {"auc": 0.5}, "number of examples"),
         (lambda _: ({"auc": ROWS}, 8), "single number"),
         (lambda _: ({"\x1b[2J": 1}, 8), "printable"),
-        (lambda _: ({"auc": 1}, 0), "0 rows"),
+        (lambda _: ({"auc": 1}, 0), "0 examples"),
     ],
 )
 def test_a_failing_test_loses_no_model(tmp_path, test, reason):
