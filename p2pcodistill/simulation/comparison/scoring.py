@@ -187,7 +187,7 @@ def describe(
     if wins := [told for metric, table in tables.items() if (told := _wins(metric, table))]:
         yield f"The own model beats training alone {', and '.join(wins)}."
         if has_steps:
-            yield "The lone sites have made all steps. If they overfit, they would do better by stopping earlier."
+            yield "The local-only baselines have made all steps. If they overfit, they would do better by stopping earlier."
 
 
 def _table(
