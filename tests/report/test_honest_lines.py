@@ -31,6 +31,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
     EndedAhead,
     Evaluated,
     FinalMeanAwaited,
@@ -189,6 +190,19 @@ def test_neighbours_are_not_missed_in_steps_that_repeat_a_finished_run() -> None
     assert not ending_of(state_of(*again, at(1000), *END)).shortfalls
     (told,) = ending_of(state_of(*again, at(2000), replace(END[0], step=2000))).shortfalls
     assert "in 50% of its steps" in told
+
+
+@pytest.mark.parametrize(
+    ("outage", "begun"),
+    [(LOST, AttemptBegun(1, True, "a")), ([], AttemptBegun(1, True, "b")), ([], AttemptBegun(2, False, "a"))],
+)
+def test_neighbours_are_missed_in_steps_that_make_a_new_result(
+    outage: list[Event], begun: AttemptBegun
+) -> None:
+    first = [AttemptBegun(1, False, "a"), *MET, *AVERAGED, at(100), *outage, at(1000), *END]
+    again = [NODE, replace(STARTED, start_step=100), *MET, begun, *AVERAGED, *LOST, at(1000), *END]
+    (told,) = ending_of(state_of(*first, *again)).shortfalls
+    assert told.startswith("it could reach no neighbour")
 
 
 def test_the_screen_says_so_while_it_lasts() -> None:

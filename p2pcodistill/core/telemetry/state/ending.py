@@ -29,8 +29,6 @@ _TO_CORRECT = frozenset(
 """What is refused for these reasons will be until somebody corrects a file, or makes room on the disk."""
 _MIN_TAUGHT_RATIO = 0.1
 """A gated teacher that has taught in a smaller share of the steps was kept out for good."""
-_MIN_LONE_SHARE = 0.25
-"""A site that was cut off for a smaller share of its steps has lost little."""
 _MIN_MEAN_WEIGHT = 0.05
 """Of all teachers together. One with less than its part of this has been of no help."""
 
@@ -168,9 +166,8 @@ def _of_exchange(state: CoreState) -> ExchangeOutcome:
             )
         ]
     told = [shortfall.text for shortfall in unlearnt]
-    lone_share = min(1.0, state.num_missed_steps / max(1, state.step))
-    if lone_share >= _MIN_LONE_SHARE and state.peers.known and not learnt_nothing:
-        told.append(f"it could reach no neighbour in {lone_share:.0%} of its steps")
+    if state.has_missed_neighbours and state.peers.known and not learnt_nothing:
+        told.append(f"it could reach no neighbour in {state.missed_share:.0%} of its steps")
     taught_nothing = bool(state.students) and not state.num_published
     if taught_nothing:
         why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""

@@ -78,6 +78,8 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.words import printable, whole
 
+_MIN_MISSED_SHARE = 0.25
+"""A site that was cut off for a smaller share of its steps has lost little."""
 _OPENING_STEPS = 4
 """A site that waits for its neighbours from the start makes so many steps first."""
 State: TypeAlias = Literal[
@@ -192,7 +194,9 @@ class CoreState:
     """Whether the workers seem to keep training checkpoints."""
     _offline: OfflineSteps = field(default_factory=OfflineSteps)
     _missed: OfflineSteps = field(default_factory=OfflineSteps)
+    _program: str = ""
     _finished_step: int = 0
+    """Up to this step, the same program only repeats a finished training that did not lack its neighbours."""
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
@@ -392,8 +396,11 @@ class CoreState:
                 self._num_published_earlier, self._is_mean_earlier = self.num_published, True
                 self.warnings.clear()
                 self.steps_per_s = self.tokens_per_s = self._discarded = None
-            case AttemptBegun(is_resumed=False):
-                self._forget_earlier_attempts()
+            case AttemptBegun():
+                if not event.is_resumed or event.program != self._program:
+                    self._program, self._finished_step = event.program, 0
+                if not event.is_resumed:
+                    self._forget_earlier_attempts()
             case GroupJoined():
                 self.has_joined, self.only_teaches, self.awaited_students = True, False, ()
                 self.loop_ended = None
@@ -448,7 +455,7 @@ class CoreState:
                 is_stopping = self.state == "stopping" or not event.finished
                 self.state = "stopping" if is_stopping else "serving" if self.neighbours else "finished"
                 self.step, self.has_finished = event.step, event.finished
-                if event.finished:
+                if event.finished and not self.has_missed_neighbours:
                     self._finished_step = event.step
             case FinalMeanAwaited():
                 self.state = "stopping" if self.state == "stopping" else "averaging"
@@ -558,10 +565,15 @@ class CoreState:
         return self._offline.until(self.step)
 
     @property
-    def num_missed_steps(self) -> int:
-        """Those of `num_lone_steps` in which a neighbour would have made a difference. It makes none during burn-in, or
-        while a launch only repeats the steps of a finished run."""
-        return self._missed.until(self.step)
+    def missed_share(self) -> float:
+        """The fraction of its steps in which the site was cut off, and a neighbour would have made a difference. It makes
+        none during burn-in, or while a launch only repeats the steps of a finished run."""
+        return min(1.0, self._missed.until(self.step) / max(1, self.step))
+
+    @property
+    def has_missed_neighbours(self) -> bool:
+        """Whether `missed_share` is large enough to matter."""
+        return self.missed_share >= _MIN_MISSED_SHARE
 
     @property
     def staleness_steps(self) -> dict[str, int]:
