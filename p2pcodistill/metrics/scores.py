@@ -38,7 +38,7 @@ class Estimate:
         return few_rows_caveat(self.num_rows)
 
     def __str__(self) -> str:
-        """As in `0.833 (0.552 to 0.953; only 12 rows)`."""
+        """As in `0.833 (0.552 to 0.953; only 12 examples)`."""
         notes = [] if self.low is None or self.high is None else [f"{show(self.low)} to {show(self.high)}"]
         notes += [self.caveat] if self.caveat else []
         return show(self.value) + (f" ({'; '.join(notes)})" if notes else "")

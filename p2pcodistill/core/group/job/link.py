@@ -277,9 +277,17 @@ class JobLink:
             else:
                 yield from map(encode_job_message, self._sent.parts(message))
                 yield encode_job_message(message)
-        if leaving == Leaving("") and self._num_chains_due > 0 and self._newest_step != self._taken_step:
-            # The node has come back after the sender had ended. It must not end as if its students had everything.
-            note("the node has come back too late for the last checkpoint: launch this job again")
+        if leaving == Leaving("") and (why := self._why_undelivered()):
+            # The node must not end as if its students had everything.
+            note(why)
             leaving = Leaving(UNDELIVERED)
         yield encode_job_message(leaving)
         yield from itertools.repeat(None)
+
+    def _why_undelivered(self) -> str:
+        """Once the sender has ended: why the node lacks its last frame; empty if it has it, or has refused it."""
+        if self._sent.lacks_room:
+            return "the node's disk has no room for the last checkpoint: free some space there, and launch this job again"
+        if self._num_chains_due > 0 and self._newest_step != self._taken_step:
+            return "the node has come back too late for the last checkpoint: launch this job again"
+        return ""

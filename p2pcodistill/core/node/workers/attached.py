@@ -319,7 +319,10 @@ class AttachedWorkers:
                 await self._node.hear(EventHappened(record | stamp))
             case FrameReady():
                 await self._take(job, message)
-            case ReferenceReady() | ChainBroken() | ServiceRequest() | CheckpointWanted() | PaceTold():
+            case ReferenceReady():
+                job.no_room = None  # it is never asked for again
+                await self._node.hear(message)
+            case ChainBroken() | ServiceRequest() | CheckpointWanted() | PaceTold():
                 await self._node.hear(message)
             case Finishing():
                 if not self._stop.is_interrupting:

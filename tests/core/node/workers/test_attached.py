@@ -543,6 +543,19 @@ async def test_a_frame_without_room_at_the_node_is_sent_again_or_dropped_whole(
     assert [record["event"] for record in berlin.records[-2:]] == [WorkerWarned.name, WarningWithdrawn.name]
 
 
+async def test_a_job_that_ends_while_its_last_frame_lacks_room_is_awaited_again(berlin, monkeypatch):
+    def fill_up(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(attached, "_append", fill_up)
+    monkeypatch.setattr(attached, "WRITE_PATIENCE_S", 1e9)
+    (link := await berlin.attach()).send(berlin.frame(5, b"weights"))
+    await until(link.lacks_room)
+    await asyncio.to_thread(link.close, GENEROUS_S, "")
+    await berlin.attach()
+    assert berlin.num_launches == 2 and not berlin.all("group-exited")
+
+
 async def test_the_outbox_is_capped_and_takes_more_when_the_node_has_emptied_it(berlin, monkeypatch):
     monkeypatch.setattr(attached, "MAX_OUTBOX_FILES", 2)
     await berlin.kill()
