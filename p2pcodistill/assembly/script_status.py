@@ -32,16 +32,14 @@ class ScriptStatus(CoreState):
     """What the weights contain that their user may have meant to get rid of."""
     has_changed_program: bool = False
     """Whether the site's last correction was another script or other arguments, and not a restart after Ctrl-C."""
-    _program: str | None = None
     _script_compared: ScriptCompared | None = None
     _compared_before_launch: ScriptCompared | None = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
-        super().take(event)
         if isinstance(event, AttemptBegun):
             self.has_changed_program |= self._program not in (None, event.program)
-            self._program = event.program
+        super().take(event)
         match event:
             case NodeStarted():
                 self.script_digest, self.notices = event.script_digest, {}

@@ -194,7 +194,8 @@ class CoreState:
     """Whether the workers seem to keep training checkpoints."""
     _offline: OfflineSteps = field(default_factory=OfflineSteps)
     _missed: OfflineSteps = field(default_factory=OfflineSteps)
-    _program: str = ""
+    _program: str | None = None
+    """That of the last `AttemptBegun`."""
     _finished_step: int = 0
     """Up to this step, the same program only repeats a finished training that did not lack its neighbours."""
     _num_frame_bytes: int | None = None
