@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -14,10 +15,26 @@ from torch.nn import functional
 
 import p2pcodistill
 from benchmarks.learning.pretraining_job import Transformer
-from benchmarks.work import Work
+from benchmarks.work import TRAINING_PASSES, Work
 from examples import cifar10
 
 PARTS = ("training", "validation", "test")
+
+
+def _lenet() -> nn.Module:
+    """Two convolutions and two linear layers, with 41,000 weights."""
+    layers: list[nn.Module] = []
+    for num_in, num_out in ((3, 24), (24, 32)):
+        layers.append(nn.Conv2d(num_in, num_out, 3, padding=1, bias=False))
+        layers += [nn.MaxPool2d(2), nn.BatchNorm2d(num_out), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(32 * 4 * 4, 64), nn.ReLU(), nn.Linear(64, 10))
+
+
+NETWORKS: dict[str, Callable[[], nn.Module]] = {
+    "transformer": Transformer,
+    "cifar10": lambda: cifar10.network(16),
+    "lenet": _lenet,
+}
 
 
 class PriceSite:
@@ -30,27 +47,43 @@ class PriceSite:
             self._num_steps, seed = int(stored["num_steps"]), int(stored["seed"])
             self._learning_rate, decay = float(stored["rate"]), float(stored["decay"])
             self._generator = torch.Generator().manual_seed(int(stored["batch_seed"]))
+            self._networks = dict(zip(stored["sites"].tolist(), stored["networks"].tolist(), strict=True))
         torch.manual_seed(seed)
-        inputs = self._parts["training"][0]
-        self._is_text = not inputs.is_floating_point()
+        self._network = self._networks[result.stem]
+        self._is_text = not self._parts["training"][0].is_floating_point()
         self._work, self._batch_size = Work(), 16 if self._is_text else 32
-        self.model = self._work.watch(Transformer() if self._is_text else cifar10.network(inputs.shape[-1]))
+        self.model = self._build(self._network)
         self._optimizer = torch.optim.AdamW(self.model.parameters(), weight_decay=decay, fused=True)
 
-    def loss(self, model: nn.Module, part: str = "validation") -> Tensor:
-        """The mean over the rows of this `part`."""
+    def _build(self, network: str) -> nn.Module:
+        model: nn.Module = NETWORKS[network]().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        return self._work.watch(model)
+
+    def _predict(self, model: nn.Module, part: str) -> tuple[Tensor, Tensor]:
         inputs, targets = self._parts[part]
-        return _cross_entropy(torch.cat([model(some) for some in inputs.split(32)]), targets)
+        return torch.cat([model(some) for some in inputs.split(32)]), targets
+
+    def validate(self, model: nn.Module) -> Tensor:
+        """The mean loss of the validation rows."""
+        return _cross_entropy(*self._predict(model, "validation"))
 
     def join(self) -> p2pcodistill.Codistiller:
         """As a user's script does."""
-        num_rows = len(self._parts["training"][0])
         return p2pcodistill.join(
-            self.model, self._optimizer, validate=self.loss, num_steps=self._num_steps, weight=num_rows
+            self.model,
+            self._optimizer,
+            validate=self.validate,
+            num_steps=self._num_steps,
+            weight=len(self._parts["training"][0]),
+            teacher_models={
+                site: self._build(network)
+                for site, network in self._networks.items()
+                if network != self._network
+            },
         )
 
     def train(self, codistiller: p2pcodistill.Codistiller | None = None) -> dict[str, float]:
-        """Make all steps. Returns the `passes` that `Work` has counted, and the processor time of this thread."""
+        """Make all steps. Returns the `work` against that of the steps alone, and the processor time of this thread."""
         start_s, order = time.thread_time(), torch.empty(0, dtype=torch.long)
         for step in range(self._num_steps):
             if len(order) < self._batch_size:
@@ -59,7 +92,8 @@ class PriceSite:
             self._update(rows, (step + 0.5) / self._num_steps, codistiller)
         if codistiller is not None:
             codistiller.finish()
-        return {"passes": self._work.num_passes, "thread_s": time.thread_time() - start_s}
+        work = self._work.num_passes / (TRAINING_PASSES * self._batch_size * self._num_steps)
+        return {"work": work, "thread_s": time.thread_time() - start_s}
 
     def _update(self, rows: Tensor, progress: float, codistiller: p2pcodistill.Codistiller | None) -> None:
         """The rate rises for a twentieth of the run, and then falls to zero. Photos are shifted, and half are mirrored."""
@@ -79,9 +113,13 @@ class PriceSite:
 
     @torch.no_grad()
     def test(self) -> dict[str, float]:
-        """The losses of the model as it is."""
-        self.model.eval()
-        return {"val_loss": self.loss(self.model).item(), "loss": self.loss(self.model, "test").item()}
+        """The losses of the model as it is, and its accuracy on the test rows."""
+        logits, targets = self._predict(self.model.eval(), "test")
+        return {
+            "val_loss": self.validate(self.model).item(),
+            "loss": _cross_entropy(logits, targets).item(),
+            "accuracy": (logits.argmax(-1) == targets).float().mean().item(),
+        }
 
 
 def _tensors(rows: np.ndarray, labels: np.ndarray | None) -> tuple[Tensor, Tensor]:
