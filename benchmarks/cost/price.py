@@ -222,7 +222,8 @@ def best_of(losses: dict[Setting, float]) -> Setting:
     return min(losses, key=lambda setting: (np.isnan(losses[setting]), losses[setting]))
 
 
-def _print(name: str, comparison: Comparison, seeds: list[int]) -> None:
+def report(name: str, comparison: Comparison, seeds: list[int]) -> None:
+    """Print the search of the job with this `name`, and then its figures with each seed."""
     job, tried = comparison.job, comparison.search()
     on = f"{len(job.sites)} sites with {job.num_rows} rows each"
     for arm, losses in tried.items():
@@ -251,7 +252,7 @@ def main(arguments: list[str]) -> None:
         raise UserError(f"after the data, name jobs that are all on text or all on photos: {', '.join(JOBS)}")
     rows, kept = read_rows(source, is_text=kinds.pop()), KeptRuns("price", str(Path(source).resolve()))
     for name in names:
-        _print(name, Comparison(rows, JOBS[name], kept), seeds or [SEARCH_SEED])
+        report(name, Comparison(rows, JOBS[name], kept), seeds or [SEARCH_SEED])
 
 
 if __name__ == "__main__":
