@@ -105,7 +105,7 @@ class Job:
 _PHOTOS = Job(2000, (0.01, 0.02), (0.1, 0.3), ("cifar10", "cifar10"))
 JOBS = {
     "text": Job(16_000, (0.004, 0.008), (0.1, 0.3)),
-    "scarce": Job(920, (0.01, 0.02), (0.3, 0.9)),
+    "scarce": Job(920, (0.004, 0.008), (0.3, 0.9)),
     "photos": _PHOTOS,
     "long-photos": replace(_PHOTOS, num_steps=3000),
     "two-networks": replace(_PHOTOS, networks=("cifar10", "lenet"), num_steps=3000, modes=("codistilled",)),
