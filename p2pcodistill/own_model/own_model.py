@@ -21,7 +21,7 @@ from p2pcodistill.core.losses.outputs import OutputKind
 from p2pcodistill.core.models.forward import Forward, State
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy
-from p2pcodistill.core.strategies.distillation import distil_from
+from p2pcodistill.core.strategies.distillation.comparison import Comparison
 
 TEACHER_WEIGHT = 0.5
 RATE_SHARE = 0.5
@@ -129,10 +129,10 @@ class _Teacher(Strategy):
         self.state: State = None
 
     def setup(self, context: Context) -> None:
-        self._context = context
+        self._context, self._comparison = context, Comparison(context)
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         if self._context.gate.outputs.kind == "none":
             return None
-        psi, self.state = distil_from(self.part.module, self._context, batch, self.state)
+        psi, self.state = self._comparison.psi_of_copy(self.part.module, batch, self.state)
         return TEACHER_WEIGHT * psi

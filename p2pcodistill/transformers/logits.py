@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.core.losses.head_logits import as_head_logits
 from p2pcodistill.core.models.sharding import has_shards
-from p2pcodistill.core.strategies.distillation import first_rows
+from p2pcodistill.core.strategies.distillation.teacher_batch import first_rows
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.transformers.fused import has_plain_head, head_logits
 

@@ -14,13 +14,15 @@ from torch import Tensor, nn
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.output_kind import WHERE
 from p2pcodistill.core.config.losses import LOSSES
-from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
+from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.losses.outputs import OutputSpec, are_probabilities
 from p2pcodistill.core.models.device_memory import TeachersTooLargeError
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between, in_one_line, is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
+from p2pcodistill.core.strategies.distillation.teacher_batch import TeacherBatch
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
 
@@ -58,15 +60,16 @@ class DryRunCheck(Check):
     def before_loss(self, batch: Batch) -> Batch:
         context = self._context
         if not context.gate.has_batches:
-            rows = self._distillation.teacher_batch_for(batch)
-            _dry_run(context, rows.logits, rows.inputs, rows.targets)
+            batch_of_teachers = self._distillation.teacher_batch_for(batch)
+            _dry_run(context, self._distillation.comparison, batch_of_teachers)
             context.gate.has_batches = True
             if self._distillation.fit is not None:
-                context.judge.check_forward(rows.inputs)
+                context.judge.check_forward(batch_of_teachers.inputs)
         return batch
 
 
-def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> None:
+def _dry_run(context: Context, comparison: Comparison, batch: TeacherBatch) -> None:
+    logits, inputs, targets = batch[:3]
     student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
     is_sharded = bank.student.is_sharded
@@ -82,7 +85,7 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
             "the model was replaced since, for example by loading it, call join after that"
         )
     for name in bank.kinds:
-        _run_teacher(context, name, logits, inputs, own)
+        _run_teacher(context, comparison, name, batch, own)
     try:
         gate.measure(logits, targets)
     except Exception as error:
@@ -94,19 +97,18 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
         ) from error
 
 
-def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: set[int]) -> None:
+def _run_teacher(
+    context: Context, comparison: Comparison, name: str, batch: TeacherBatch, own: set[int]
+) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
     bank, config, outputs = context.teachers, context.config, context.gate.outputs
+    logits, inputs = batch[:2]
     given = all_tensors(inputs)
     versions = [_version_of(tensor) for tensor in given]
     try:
         with torch.no_grad():
-            theirs = gather_like(bank.runner.prepare(inputs, name), logits)
-        if outputs.kind != "none":
-            # With its gradient, because the memory for it must not be missing only after burn-in.
-            psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
-            psi.backward()  # type: ignore[no-untyped-call]
-        elif theirs.shape != logits.shape:
+            theirs = comparison.align(name, bank.runner.prepare(inputs, name), batch)
+        if theirs.shape != logits.shape:
             raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
     except Exception as error:  # whatever it is, the message quotes it
         if is_transient_error(error) or isinstance(error, TeachersTooLargeError):
@@ -120,6 +122,12 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
             f"the model cannot be run as a teacher on this batch ({in_one_line(error)}): give p2pcodistill.join a forward= "
             "that gets the student's logits from the inputs given to loss"
         ) from error
+    if outputs.kind != "none":
+        # With its gradient, because the memory for it must not be missing only after burn-in.
+        leaf = logits.detach().requires_grad_()
+        psi = comparison.psi(batch._replace(logits=leaf, uncut=None), {name: theirs}, {name: 1.0})
+        if psi.requires_grad:  # a custom loss may also have weights of its own, which must get no gradient
+            torch.autograd.grad(psi, leaf.hidden if isinstance(leaf, HeadLogits) else leaf, allow_unused=True)
     if LOSSES[config.loss].needs_classes and not any(
         isinstance(each, HeadLogits) for each in (logits, theirs)
     ):

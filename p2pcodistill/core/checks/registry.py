@@ -20,7 +20,7 @@ from p2pcodistill.core.diagnostics import Warner, warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context, TeachingStrategy
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
 from p2pcodistill.core.strategies.optimizers import Optimizers
 
 
@@ -49,10 +49,10 @@ def checks_of_training(
             yield SharedOutputKindCheck(context, distils=distils)
         yield DryRunCheck(context, teaching)
         yield SameBatchCheck(context, teaching)
-        if teaching.fit is not None and teaching.own_loss is None:
+        if teaching.fit is not None and teaching.custom_loss is None:
             # After `SameBatchCheck`, which reads the change that this forgets.
             yield LogitScaleCheck(context, teaching)
-        yield UnusedLossCheck(context.report, teaching.is_due)
+        yield UnusedLossCheck(context.report, lambda step: bool(teaching.selection.weights(step).shares))
         if context.link is not None:
             yield RunLengthCheck(context, context.link.run_clock, has_budget=has_budget)
     elif distils:

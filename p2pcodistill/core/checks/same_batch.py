@@ -20,7 +20,7 @@ from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
 from p2pcodistill.core.strategies.model_protocols import is_sliceable
 
 _NUM_MISMATCHES = 8

@@ -30,7 +30,7 @@ from p2pcodistill.core.models.logit_transforms import ElementwiseOp, apply_ops
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
 from p2pcodistill.core.teachers.logit_postprocessing import BatchPostprocessing, TraceState
 from p2pcodistill.errors import ConfigError
 

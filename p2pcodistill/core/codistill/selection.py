@@ -10,7 +10,7 @@ from p2pcodistill.core.codistill.saved_state import RESERVED_KEYS
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Strategy, TeacherLoss
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
 from p2pcodistill.core.strategies.shared_examples import SharedPredictions
 from p2pcodistill.errors import ConfigError
 
@@ -55,7 +55,7 @@ def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[
         raise ConfigError("strategies= takes one TeacherLoss: let it add up the terms")
     for strategy in built_in:
         if losses and isinstance(strategy, Distillation):
-            strategy.own_loss = losses[0]
+            strategy.custom_loss = losses[0]
         if losses and isinstance(strategy, Averaging):
             strategy.replaces_teaching = False
     return strategies

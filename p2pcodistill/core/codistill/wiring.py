@@ -220,6 +220,7 @@ class CodistillerComponents:
             write=given.write,
             exchange=given.exchange,
             observer=self.observer,
+            teaching=self.teaching,
         )
         context = self.collaboration.setup(alone, self.strategies)
         return replace(context, judge=judge_of(context.teachers, context.gate))

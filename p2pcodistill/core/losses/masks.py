@@ -28,6 +28,11 @@ def masked_like(own: Tensor, theirs: Tensor) -> Tensor:
     return masked.clamp_min_(max(_LOWEST_COPIED, torch.finfo(masked.dtype).min))
 
 
+def zero_outside(mask: Tensor | None, logits: Tensor) -> Tensor:
+    """The logits, set to 0 outside of a `spread` mask, so that nothing there, not even NaN, affects a gradient."""
+    return logits if mask is None else logits.masked_fill(~mask, 0.0)
+
+
 def without_padding(outputs: OutputSpec, logits: Tensor, targets: Any) -> Tensor | None:
     """A `spread` mask of the targets that are not -100, or of all if there is no other; None if they do not show the
     padding."""

@@ -48,6 +48,7 @@ from p2pcodistill.core.validation.validator import Validator
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import Exchange
+    from p2pcodistill.core.strategies.distillation.further_inputs import FurtherInputs
 
 
 Evaluate: TypeAlias = Callable[[], float]
@@ -172,6 +173,8 @@ class Context:
     """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
     observer: UpdateObserver
     """Knows the updates and the script's writes. A strategy changes the weights within its `writing`."""
+    teaching: TeachingStrategy
+    """The strategy that runs the teachers on the training batches."""
     fit: TeacherWeightFit | None = None
     """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
     write: Write | None = None
@@ -401,6 +404,8 @@ class TeachingStrategy(Strategy):
     """What fits the teachers' weights; None if they are fixed."""
     last_loss: Tensor | None = None
     """The distillation loss of the last batch, unweighted and detached; None if nobody taught."""
+    further_inputs: FurtherInputs | None = None
+    """Distils on other inputs than the training batch; None if this strategy has no teacher bank."""
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank."""

@@ -24,12 +24,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.losses.batch_checks import are_finite_classes
-from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like, gather_logits
-from p2pcodistill.core.models.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
-from p2pcodistill.core.models.trial_runs import autograd_nodes_between, is_transient_error
+from p2pcodistill.core.losses.head_logits import gather_logits
+from p2pcodistill.core.models.sharding import has_shards
+from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
 from p2pcodistill.core.teachers.generation import TextRunner, tokens_in
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
@@ -73,7 +72,6 @@ class WrittenText(TeachingStrategy):
         self._is_sharded = has_shards(context.model)
         self._has_dry_run = False
         self._num_updates = 0
-        self._ddp: DistributedDataParallel | None = None
         self._is_trial_due = bool(self._bank.teachers)
         self._texts: dict[str, list[Tensor]] = {}
         self._known_texts: dict[str, Tensor] = {}
@@ -95,25 +93,13 @@ class WrittenText(TeachingStrategy):
         if self._bank.teachers and not self._has_dry_run:
             self._dry_run(batch)
         name = next(iter(self.running(step)), None)
-        if self._is_trial_due:
-            self._ddp = _ddp_that_finds_unused(_output_in(batch))
-            self._is_trial_due = False
-            with _refusing(
-                "a step on written text fails", "remove the key, or let the model run on token ids alone"
-            ):
-                loss = self._try_teachers(batch) if name is None else self._distil(name, batch, step)
-            if loss is not None:
-                _refuse_reentrant_ddp(loss, self._context.model)
-        elif name is not None:
-            loss = self._distil(name, batch, step)
-        else:
-            return None
-        if loss is None:
-            return None
-        if self._ddp is not None and self._ddp.require_forward_param_sync:  # which is false under `no_sync`
-            # Written text may use weights that DDP has found unused by the batch, such as experts.
-            self._ddp.reducer.prepare_for_backward([_output_in(batch), loss])
-        return with_own_backward(loss, self._context.model)
+        if not self._is_trial_due:
+            return None if name is None else self._distil(name, batch, step)
+        self._is_trial_due = False
+        with _refusing(
+            "a step on written text fails", "remove the key, or let the model run on token ids alone"
+        ):
+            return self._try_teachers(batch) if name is None else self._distil(name, batch, step)
 
     def after_update(self, step: int) -> None:
         self._num_updates += self._has_dry_run
@@ -127,7 +113,7 @@ class WrittenText(TeachingStrategy):
             with torch.no_grad():
                 if self._can_write(teacher, tokens_BT):
                     tokens_BT = self._written_batches(teacher, tokens_BT, 0).pop()
-        return 0.0 * self._psi(teacher, tokens_BT)
+        return 0.0 * self._psi(name, tokens_BT)
 
     def _distil(self, name: str, batch: Batch, step: int) -> Tensor | None:
         teacher = self._bank.teachers[name].module
@@ -146,19 +132,12 @@ class WrittenText(TeachingStrategy):
                 if (known_BT := self._known_texts.get(name)) is not None:
                     is_sound = self._knows(teacher, known_BT) | self._knows(teacher, self._own_rows(batch))
                 self._verdicts[name] = _Verdict(is_sound, tokens_BT, knows_text)
-        weight = self._weight(step)
-        return weight * self._psi(teacher, tokens_BT) * self._verdicts[name].is_sound
+        return self._weight(step) * self._psi(name, tokens_BT) * self._verdicts[name].is_sound
 
-    def _psi(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
-        context = self._context
-        with torch.no_grad():
-            theirs, _ = self._runner.run(teacher, tokens_BT)
-        logits = context.gate.comparable(self._runner.run(sharded_root(context.model), tokens_BT)[0])
-        theirs = gather_like(theirs, logits)
-        outputs = context.gate.outputs
-        is_finite = outputs.are_finite(theirs, logits, self._config.loss)
-        psi = outputs.distillation_loss(logits, [theirs.where(is_finite, 0.0)], [1.0], self._config)
-        return psi * is_finite
+    def _psi(self, name: str, tokens_BT: Tensor) -> Tensor:
+        further_inputs = self._context.teaching.further_inputs
+        assert further_inputs is not None, "written text only comes with distillation"
+        return further_inputs.psi(tokens_BT, {name: 1.0}, self._runner.run)
 
     def after_load(self, teacher: str, step: int) -> None:
         if (last := self._verdicts.pop(teacher, None)) is None:
@@ -280,28 +259,3 @@ def _refusing(what: str, advice: str) -> Iterator[None]:
         raise ConfigError(
             f"codistillation.written_text_weight is set, but {what} ({why}): {advice}"
         ) from error
-
-
-def _output_in(batch: Batch) -> Tensor:
-    logits: object = batch.logits
-    return logits.hidden if isinstance(logits, HeadLogits) else batch.logits
-
-
-def _ddp_that_finds_unused(output: Tensor) -> DistributedDataParallel | None:
-    """The wrapper with `find_unused_parameters` that has returned `output`. All its outputs pass one function."""
-    for function in autograd_nodes_between(output, []):
-        if hasattr(function, "ddp_weakref") and not function.ddp_weakref().static_graph:
-            wrapper: DistributedDataParallel = function.ddp_weakref()
-            return wrapper
-    return None
-
-
-def _refuse_reentrant_ddp(loss: Tensor, model: nn.Module) -> None:
-    is_reentrant = any(
-        each.name() == "CheckpointFunctionBackward" for each in autograd_nodes_between(loss, [])
-    )
-    if is_reentrant and replicated_by_ddp(dict(model.named_parameters())):
-        raise ConfigError(
-            "codistillation.written_text_weight runs the model twice in a step, which DistributedDataParallel does not "
-            "allow with reentrant checkpointing: checkpoint with use_reentrant=False"
-        )

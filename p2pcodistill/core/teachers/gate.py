@@ -159,6 +159,11 @@ class Gate:
         """The gated teachers that have to run and be measured now."""
         return frozenset(teacher for teacher, rest_rounds in self._gated.items() if rest_rounds == 0)
 
+    @property
+    def compares_numbers(self) -> bool:
+        """Whether the distillation loss is a distance between plain numbers, and not between distributions."""
+        return self.outputs.are_numbers(self._distillation_loss)
+
     def accept(self, teachers: Collection[str]) -> None:
         """Note that the present versions of these teachers, and no others, have been given a distillation weight by a
         loss that the gate cannot compare. Their losses on the next batches become their `accepted_losses`."""
@@ -172,9 +177,7 @@ class Gate:
         """The student's logits as they can be compared: whole, or as `HeadLogits` if those can be taken chunk by chunk."""
         outputs = self.outputs
         are_plain = outputs.are_classes and outputs.class_axis == -1 and self.criterion is None
-        return gather_logits(
-            logits, keeps_head=are_plain and not outputs.are_numbers(self._distillation_loss)
-        )
+        return gather_logits(logits, keeps_head=are_plain and not self.compares_numbers)
 
     @torch.no_grad()
     def measure(self, logits: Tensor, targets: Any) -> Tensor | None:
@@ -193,7 +196,7 @@ class Gate:
         if self.criterion is not None:
             return targets
         are_floats = isinstance(targets, Tensor) and targets.is_floating_point()
-        if are_floats and self.outputs.kind is None and self.outputs.are_numbers(self._distillation_loss):
+        if are_floats and self.outputs.kind is None and self.compares_numbers:
             raise ValueError("the targets are numbers, and the default criterion is for classes")
         return self.outputs.labels(targets, logits, mask)
 
@@ -202,6 +205,19 @@ class Gate:
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             raise ValueError("the criterion does not return a scalar tensor")
         return loss.detach().float().reshape(())
+
+    def check_finite(self, theirs: Tensor, logits: Tensor) -> GatedPrediction:
+        """Check that a teacher's prediction makes a finite loss with the student's `logits`. This records nothing."""
+        if (tops := self.outputs.tops(theirs, logits, self._distillation_loss)) is not None:
+            return GatedPrediction(theirs, are_finite_maxima(tops).all(), tops)
+        is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
+        return GatedPrediction(
+            theirs if _is_known_true(is_finite) else theirs.where(is_finite, 0.0), is_finite
+        )
+
+    def count_batch(self) -> None:
+        """Count a batch after burn-in, for the sampling of trusted teachers. `watch` does so itself."""
+        self._num_batches += 1
 
     def watch(
         self,
@@ -216,23 +232,15 @@ class Gate:
         With a `mask`, only the positions where it is True or 1 count as predictions.
         """
         has_targets = self._can_measure(targets)
-        self._num_batches += 1
-        are_numbers = self.outputs.are_numbers(self._distillation_loss)
-        measures_all = are_numbers or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
+        self.count_batch()
+        measures_all = self.compares_numbers or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
         watched, measured = {}, []
         for teacher in list(teacher_logits):
-            theirs = teacher_logits.pop(teacher)
-            if (tops := self.outputs.tops(theirs, logits, self._distillation_loss)) is not None:
-                is_finite = are_finite_maxima(tops).all()
-            else:
-                is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
-            is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
-            if tops is None and not is_known_finite:
-                theirs = theirs.where(is_finite, 0.0)
-            watched[teacher] = GatedPrediction(theirs, is_finite, tops)
+            watched[teacher] = self.check_finite(teacher_logits.pop(teacher), logits)
+            is_finite = watched[teacher].is_sound
             if has_targets and (measures_all or teacher in self.outdated or teacher not in self._trusted):
                 measured.append(teacher)
-            elif not (has_targets and is_known_finite):
+            elif not (has_targets and _is_known_true(is_finite)):
                 self._tally.add_unmeasured(self._rows[teacher], is_finite, has_targets=has_targets)
         if measured:
             watched |= self._compare(
@@ -249,7 +257,7 @@ class Gate:
         mask = None if mask is None else outputs.spread(mask, logits)
         labels = self._labels(targets, logits, mask)
         unit = None
-        if outputs.are_classes and not outputs.are_numbers(self._distillation_loss):
+        if outputs.are_classes and not self.compares_numbers:
             self._guessing_loss = math.log(logits.shape[outputs.class_axis])
         elif not outputs.are_classes and self.criterion is None:
             self._baseline.add(labels)
@@ -415,6 +423,11 @@ class Gate:
             teacher: saved["rest_rounds"] for teacher, saved in state.items() if teacher in self._rows
         }
         self._trusted.clear()
+
+
+def _is_known_true(flag: Tensor) -> bool:
+    """To read a flag on a GPU would wait for it."""
+    return flag.is_cpu and bool(flag)
 
 
 def _are_enough(counts: GateCounts) -> bool:

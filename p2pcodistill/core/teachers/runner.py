@@ -130,6 +130,13 @@ class TeacherRunner:
         logits, teacher.state = teacher.halves.run(lambda: self._compiled.run(module, run))
         return full_tensor(logits)
 
+    @torch.no_grad()
+    def predict_stateless(self, name: str, inputs: Any, forward: Forward) -> Tensor:
+        """The logits of a teacher on other inputs than the training batch. Its carried state is neither used nor changed."""
+        teacher = self._slots[name]
+        module = self._runnable(teacher)
+        return full_tensor(teacher.halves.run(lambda: forward(module, own_containers(inputs), None))[0])
+
     def forget_state(self, name: str) -> None:
         """Drop a teacher's carried state, which may be as ruined as its weights were."""
         self._slots[name].state = None

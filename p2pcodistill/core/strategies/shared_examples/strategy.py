@@ -14,7 +14,8 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.core.strategies.base import Batch, Context, WeightSubstitute
-from p2pcodistill.core.strategies.distillation import Distillation, TeacherBatch
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
+from p2pcodistill.core.strategies.distillation.teacher_batch import TeacherBatch
 from p2pcodistill.core.strategies.shared_examples.gate import PredictionGate
 from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
 

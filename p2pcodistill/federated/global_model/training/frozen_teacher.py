@@ -18,7 +18,7 @@ from p2pcodistill.core.models.local import SharedLocalTensors
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import PackedTensor, copy_packed
 from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
-from p2pcodistill.core.strategies.distillation import distil_from
+from p2pcodistill.core.strategies.distillation.comparison import Comparison
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import FlatLayout
@@ -55,7 +55,7 @@ class FrozenTeacher(TeachingStrategy):
         self._failure = ""
 
     def setup(self, context: Context) -> None:
-        self._context = context
+        self._context, self._comparison = context, Comparison(context)
 
     def running(self, step: int) -> Collection[str]:
         """The copy runs on trial, or while it has weights and a `share`."""
@@ -89,12 +89,12 @@ class FrozenTeacher(TeachingStrategy):
             return None
         try:
             if self.share > 0 and self._has_weights:
-                psi, self._state = distil_from(self._part.module, self._context, batch, self._state)
+                psi, self._state = self._comparison.psi_of_copy(self._part.module, batch, self._state)
                 self.last_loss = psi.detach()
                 return self._config.distillation_weight * self.share * psi
             # With its gradient, whose memory has to be there as well.
             tried = batch._replace(logits=batch.logits.detach().requires_grad_())
-            torch.autograd.backward(distil_from(self._part.module, self._context, tried, None)[0])
+            torch.autograd.backward(self._comparison.psi_of_copy(self._part.module, tried, None)[0])
         except Exception as error:
             if self._num_updates >= TRIAL_UPDATE:
                 raise

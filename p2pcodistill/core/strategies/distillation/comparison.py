@@ -1,0 +1,88 @@
+"""Compares the student's predictions with those of its teachers: the distillation loss psi.
+
+Everything that distils goes through `Comparison`: training batches, further inputs, the dry run and the frozen teachers
+of a global model. They only differ in the inputs and the teachers that they bring.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.losses.batch_checks import GatedPrediction, mask_invalid_teachers
+from p2pcodistill.core.losses.head_logits import materialize
+from p2pcodistill.core.losses.masks import without_padding, zero_outside
+from p2pcodistill.core.models.forward import State
+from p2pcodistill.core.models.subclasses import strip_metadata
+from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss
+from p2pcodistill.core.strategies.distillation.teacher_batch import TeacherBatch
+
+
+class Comparison:
+    """A `custom_loss` replaces the configured one. If it `skips_padding`, targets of -100 stand for a missing mask."""
+
+    def __init__(
+        self, context: Context, custom_loss: TeacherLoss | None = None, *, skips_padding: bool = False
+    ) -> None:
+        self._context, self._gate = context, context.gate
+        self._custom_loss, self._skips_padding = custom_loss, skips_padding
+
+    def spread_mask(self, batch: Batch) -> Batch:
+        """The `batch`, with a mask that has the axes of its logits. Raises ValueError if it has the wrong shape."""
+        mask = batch.mask
+        return batch if mask is None else batch._replace(mask=self._gate.outputs.spread(mask, batch.logits))
+
+    def whole(self, batch: Batch) -> TeacherBatch:
+        """All examples of a `batch` as the script has passed it."""
+        return TeacherBatch.of(self.spread_mask(batch._replace(logits=self._gate.comparable(batch.logits))))
+
+    def align(self, name: str, outputs: Any, batch: TeacherBatch) -> Tensor:
+        """The prediction of the model `name`: its `outputs`, in the form of the student's logits."""
+        bank = self._context.teachers
+        is_copy = name not in bank.teachers or bank.is_like_student(name)
+        return zero_outside(batch.mask, batch.postprocessing.of(outputs, batch.logits, is_copy=is_copy))
+
+    def psi(
+        self,
+        batch: TeacherBatch,
+        predictions: Mapping[str, Tensor | GatedPrediction],
+        shares: Mapping[str, float],
+    ) -> Tensor:
+        """psi(the mean of the teachers' predictions by their `shares`, the student's prediction).
+
+        A teacher is left out if its prediction is not finite, or if the gate has excluded it from this batch.
+        """
+        teachers = [
+            each if isinstance(each, GatedPrediction) else self._gate.check_finite(each, batch.logits)
+            for each in map(predictions.__getitem__, shares)
+        ]
+        weights, has_any = mask_invalid_teachers([*shares.values()], [each.is_sound for each in teachers])
+        if self._custom_loss is not None:
+            whole = Batch(materialize(batch.logits), *batch[1:4])
+            theirs = [materialize(each.logits) for each in teachers]
+            return self._custom_loss.distil(whole, theirs, weights) * has_any
+        mask = batch.mask
+        if mask is None and self._skips_padding:
+            mask = without_padding(self._gate.outputs, batch.logits, strip_metadata(batch.targets))
+        tops = [each.tops for each in teachers if each.tops is not None]
+        have_tops = len(tops) == len(teachers)
+        psi = self._gate.outputs.distillation_loss(
+            batch.logits if batch.uncut is None else batch.uncut,
+            [each.given if have_tops else each.logits for each in teachers],
+            weights,
+            self._context.config,
+            mask=mask,
+            num_rows=None if batch.uncut is None else batch.logits.shape[0],
+            tops=tops if have_tops else None,
+        )
+        return psi * has_any
+
+    def psi_of_copy(self, teacher: nn.Module, batch: Batch, state: State) -> tuple[Tensor, State]:
+        """psi for a single copy of the student that is not in the teacher bank, and that copy's next recurrent state."""
+        with torch.no_grad():
+            outputs, state = self._context.forward(teacher, batch.inputs, state)
+        whole = self.whole(batch)
+        return self.psi(whole, {"": self.align("", outputs, whole)}, {"": 1.0}), state
