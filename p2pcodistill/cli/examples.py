@@ -30,7 +30,7 @@ _GROUPS = {
     "your own training loop": _scripts("loop accelerate_loop restarts fsdp own_heads"),
     "language models": _scripts("sft nanogpt titan next_token finished_teacher"),
     "images and audio": _scripts("cifar10 segmentation monai_segmentation speakers"),
-    "research on methods": _scripts("fedprox branches architectures shared_examples evaluator"),
+    "research on methods": _scripts("fedprox mixed_inputs branches architectures shared_examples evaluator"),
     "built-in and custom tasks, without a training loop": ("examples/*.toml", *_scripts("rings")),
     "helpers of the examples": ("examples/[!_]*.py",),
     "configuration files of sites": ("nodes/*.toml", "nodes/*-sites/*.toml", "nodes/*-sites/*.md"),

@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
+import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core import diagnostics
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 
 Evaluate: TypeAlias = Callable[[], float]
 """Returns the student's loss on validation data as it is then; the value on rank 0 counts."""
+Teachers: TypeAlias = Collection[str] | Mapping[str, float]
+"""The names of some teachers, or their weights by name."""
 
 
 def unmeasured() -> float:
@@ -208,6 +211,33 @@ class Context:
         return bank.models(
             name for name in bank.versions if name not in left_out and bank.is_like_student(name)
         )
+
+    def distil(self, inputs: Any, *, teachers: Teachers | None = None, mask: Tensor | None = None) -> Tensor:
+        """Return the distillation loss on further inputs, such as augmented or unlabelled ones. Call it in a strategy's
+        `loss`, equally often on every rank if the model is sharded or has `SyncBatchNorm`.
+
+        This runs the teachers and the student on the inputs, also under DDP and FSDP2. The student keeps its present
+        mode, so its batch norm statistics include these inputs. All models start without a recurrent state, and the
+        carried states stay as they are. No tokens are counted, and neither the gate nor the fit of the distillation
+        weights sees the predictions. The first call runs even if no teacher is active, so that errors show at once.
+
+        Args:
+            inputs: What the `forward` of `join` takes, like the inputs of a training batch.
+            teachers: By default, the teachers of the present step, with the same distillation weight as the training
+                batch. A list of site names selects these teachers instead, with equal shares of a weight of 1, and a
+                dictionary gives each its own weight. Burn-in, the gate and the fit do not apply to named teachers, but
+                those that are not loaded, too old or revoked are left out.
+            mask: The positions to include, as for `Codistiller.loss`.
+
+        Returns:
+            A scalar, which is 0 without any teacher, as in the local-only baseline and with a global model.
+
+        Raises:
+            ConfigError: The site has `shared=` or `outputs="none"`, or `teachers` is not valid.
+        """
+        further_inputs = self.teaching.further_inputs
+        loss = None if further_inputs is None else further_inputs.loss(inputs, teachers, mask)
+        return torch.zeros((), dtype=torch.float32, device=self.teachers.device) if loss is None else loss
 
 
 class WeightSubstitute(NamedTuple):
@@ -375,19 +405,20 @@ class Strategy:
 class TeacherLoss(Strategy):
     """The base class for a custom distillation loss, which replaces the built-in one.
 
-    Subclass it, implement `distil`, and pass an instance to `join` in `strategies`. Burn-in, the fitted distillation
-    weights and the gate still apply.
+    Subclass it, implement `distil`, and pass an instance to `join` in `strategies`. It applies to training batches,
+    written text and `Context.distil`. Burn-in, the fitted distillation weights and the gate still apply.
     """
 
     def distil(
         self, batch: Batch, predictions: Sequence[Tensor], weights: Sequence[float | Tensor]
     ) -> Tensor:
         """Compute the distillation loss between the student and its teachers. It is called whenever a teacher is
-        active.
+        active, and in a dry run on the first batch.
 
         Args:
-            batch: The examples on which the teachers were run. Its `mask`, if any, has the same axes as its
-                `logits`.
+            batch: The examples on which the teachers were run. Its `mask` is the script's, or else leaves out
+                the targets of -100. It has the same axes as the `logits`, and all logits are 0 outside of it. On
+                written text and other further inputs, its `targets` are None.
             predictions: Each teacher's logits.
             weights: Each teacher's weight. The weights sum to 1.
 

@@ -53,7 +53,7 @@ from p2pcodistill.core.losses.batch_checks import (
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import gather_logits
 from p2pcodistill.core.losses.outputs import ConstantBaseline, OutputSpec
-from p2pcodistill.core.models.logit_transforms import ElementwiseOp
+from p2pcodistill.core.models.logit_transforms import ElementwiseOp, apply_ops
 from p2pcodistill.core.teachers.gate_stats import (
     NUM_COLUMNS,
     GateAccumulator,
@@ -172,6 +172,10 @@ class Gate:
             self._accepted = set(teachers)
             for teacher in self._accepted & self.gated:
                 self._gated[teacher] = 0
+
+    def like_loop(self, logits: Tensor) -> Tensor:
+        """A model's outputs on any batch, after the `loop_steps`."""
+        return apply_ops(tuple(step.suiting(logits) for step in self.loop_steps or ()), logits)
 
     def comparable(self, logits: Any) -> Any:
         """The student's logits as they can be compared: whole, or as `HeadLogits` if those can be taken chunk by chunk."""

@@ -25,7 +25,6 @@ from p2pcodistill.core.models.batch import Batch, CachedBatch
 from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, State, own_containers
-from p2pcodistill.core.models.logit_transforms import apply_ops
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.validation.predictions import CachedPredictions
@@ -80,8 +79,7 @@ class CachedValidationBatches:
         """With the loop's change."""
         if not isinstance(logits, Tensor):
             return logits
-        steps = tuple(step.suiting(logits) for step in self._gate.loop_steps or ())
-        logits, masked = apply_ops(steps, logits), batch.masked_classes
+        logits, masked = self._gate.like_loop(logits), batch.masked_classes
         if masked is None or masked.shape != logits.shape:
             return logits
         return logits.masked_fill(masked.to(logits.device), MASKED_LOGIT)

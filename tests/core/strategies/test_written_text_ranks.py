@@ -1,4 +1,4 @@
-"""Written text with the usual ways to shard, checkpoint and compile a model. Run as a script, this is two ranks."""
+"""Further inputs with the usual ways to shard, checkpoint and compile a model. Run as a script, this is two ranks."""
 
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
+from p2pcodistill import Strategy
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -62,7 +63,15 @@ def shard(model, **options):
     return model
 
 
-def gradients(model, weight=1.0, num_steps=4, teacher=Model):
+class TwoMorePasses(Strategy):
+    def setup(self, context):
+        self.context = context
+
+    def loss(self, batch, step):
+        return sum(self.context.distil((batch.inputs + shift) % 8) / shift for shift in (1, 2))
+
+
+def gradients(model, weight=1.0, num_steps=4, teacher=Model, strategies=()):
     """Those of the last update, with a scaled loss and two batches. Burn-in takes three."""
     board = MemoryBoard()
     board.exchange("tokyo", []).publish(take_snapshot(teacher(seed=1), 99))
@@ -72,7 +81,7 @@ def gradients(model, weight=1.0, num_steps=4, teacher=Model):
         burn_in_steps=3, agreement_interval_steps=1, weight=1.0, written_text_weight=weight
     )
     codistiller = make_codistiller(
-        model, config, exchange=exchange, teachers=[{"tokyo": 1.0}], outputs="classes"
+        model, config, exchange=exchange, teachers=[{"tokyo": 1.0}], outputs="classes", strategies=strategies
     )
     batches = torch.randint(8, (2, 3, 4), generator=torch.Generator().manual_seed(dist.get_rank()))
     for _ in range(num_steps):
@@ -94,6 +103,21 @@ def written_text_may_use_other_experts():
     model = nn.parallel.DistributedDataParallel(Experts(), find_unused_parameters=True)
     torch.testing.assert_close(gradients(model, teacher=Experts), expected / 2)
     assert model.module.blocks[-1].weight.grad is None
+
+
+def a_strategy_may_distil_twice_more():
+    def of(model, **options):
+        return gradients(model, 0.0, strategies=[TwoMorePasses()], **options)
+
+    dist.all_reduce(expected := of(Model()))
+    assert not torch.allclose(
+        expected / 2, gradients(nn.parallel.DistributedDataParallel(Model()), 0.0), atol=0.01
+    )
+    for model in (nn.parallel.DistributedDataParallel(Model()), shard(Model(is_reentrant=False))):
+        torch.testing.assert_close(of(model), expected / 2)
+    dist.all_reduce(expected := of(Experts(), teacher=Experts))
+    model = nn.parallel.DistributedDataParallel(Experts(), find_unused_parameters=True)
+    torch.testing.assert_close(of(model, teacher=Experts), expected / 2)
 
 
 def gradients_are_sharded_block_by_block():
@@ -132,6 +156,7 @@ def rank_main(rank: int, folder: Path) -> None:
         torch.testing.assert_close(gradients(model), expected)
     gradients_are_sharded_block_by_block()
     written_text_may_use_other_experts()
+    a_strategy_may_distil_twice_more()
     with pytest.raises(ConfigError, match="use_reentrant=False"):
         gradients(replicate(Model(is_reentrant=True)), num_steps=1)
     dist.barrier()

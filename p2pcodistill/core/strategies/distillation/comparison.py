@@ -60,13 +60,16 @@ class Comparison:
             for each in map(predictions.__getitem__, shares)
         ]
         weights, has_any = mask_invalid_teachers([*shares.values()], [each.is_sound for each in teachers])
-        if self._custom_loss is not None:
-            whole = Batch(materialize(batch.logits), *batch[1:4])
-            theirs = [materialize(each.logits) for each in teachers]
-            return self._custom_loss.distil(whole, theirs, weights) * has_any
         mask = batch.mask
         if mask is None and self._skips_padding:
             mask = without_padding(self._gate.outputs, batch.logits, strip_metadata(batch.targets))
+        if self._custom_loss is not None:
+            inferred = mask if batch.mask is None else None  # a given mask has been applied already
+            logits, *theirs = (
+                zero_outside(inferred, materialize(each))
+                for each in (batch.logits, *(teacher.logits for teacher in teachers))
+            )
+            return self._custom_loss.distil(Batch(logits, *batch[1:3], mask), theirs, weights) * has_any
         tops = [each.tops for each in teachers if each.tops is not None]
         have_tops = len(tops) == len(teachers)
         psi = self._gate.outputs.distillation_loss(

@@ -1,4 +1,4 @@
-"""Distillation on inputs other than the training batch, such as written text.
+"""Distillation on inputs other than the training batch, for written text and `Context.distil`.
 
 The student needs a second forward pass for them, whose gradient is added to that of the script's pass. DDP and FSDP2 both
 expect a single pass, so this module also prepares them for the second one. The teachers start without a recurrent state,
@@ -7,6 +7,7 @@ and neither the gate nor the fit sees their predictions.
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Mapping
 from typing import Any
@@ -14,12 +15,15 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.head_logits import HeadLogits
-from p2pcodistill.core.models.forward import Forward, own_containers
+from p2pcodistill.core.models.copying import same_random_numbers
+from p2pcodistill.core.models.forward import Forward, State, own_containers
 from p2pcodistill.core.models.sharding import replicated_by_ddp, sharded_root, with_own_backward
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between
-from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.base import Batch, Context, Teachers
 from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.selection import TeacherSelection, TeacherWeights
 from p2pcodistill.errors import ConfigError
 
 
@@ -27,16 +31,62 @@ class FurtherInputs:
     """Computes the distillation loss on further inputs at one rank. If the model is sharded, all ranks make the same
     calls."""
 
-    def __init__(self, context: Context, comparison: Comparison) -> None:
-        self._context, self._comparison = context, comparison
-        self._is_first_call = True
+    def __init__(self, context: Context, selection: TeacherSelection, comparison: Comparison) -> None:
+        self._context, self._selection, self._comparison = context, selection, comparison
+        self._step = 0
+        self._has_run = self._knows_wrapper = False
         self._ddp: DistributedDataParallel | None = None
-        self._roots: list[weakref.ref[Tensor]] = []  # of the graphs that the next backward pass goes through
+        self._output: weakref.ref[Tensor] | None = None  # of the script's own pass
+        self._losses: list[Tensor] = []  # of the further passes since, if DDP has to know them
 
-    def note_batch(self, batch: Batch) -> None:
-        """Call this with each training batch, before `psi`."""
+    def note_batch(self, batch: Batch, step: int) -> None:
+        """Call this with each training batch, before the other methods."""
         logits: object = batch.logits
-        self._roots = [weakref.ref(logits.hidden if isinstance(logits, HeadLogits) else batch.logits)]
+        self._output = weakref.ref(logits.hidden if isinstance(logits, HeadLogits) else batch.logits)
+        self._step, self._losses = step, []
+
+    def loss(self, inputs: Any, teachers: Teachers | None, mask: Tensor | None) -> Tensor | None:
+        """See `Context.distil`. None stands for 0."""
+        bank = self._context.teachers
+        if bank.student.module is not self._context.model:
+            raise ConfigError(
+                "context.distil runs the neighbours' models, but with shared=, they only send predictions: exchange weights"
+            )
+        if self._context.gate.outputs.kind == "none":
+            raise ConfigError('context.distil compares predictions: pass join another outputs= than "none"')
+        weight, shares = self._selection.weights(self._step) if teachers is None else self._named(teachers)
+        is_first, self._has_run = not self._has_run, True
+        if shares:
+            return weight * self.psi(inputs, shares, self._forward_like_loop, mask)
+        if not (is_first and bank.teachers):
+            return None
+        with same_random_numbers(bank.device):  # a dry run, so that nothing fails only after burn-in
+            shares = dict.fromkeys(bank.kinds, 1 / len(bank.kinds))
+            return 0.0 * self.psi(inputs, shares, self._forward_like_loop, mask)
+
+    def _named(self, teachers: Teachers) -> TeacherWeights:
+        """Those of the `teachers` that are loaded and not expired."""
+        if isinstance(teachers, str):
+            raise ConfigError(f"teachers= takes a list of names: write teachers=[{teachers!r}]")
+        context = self._context
+        usable = context.teachers.versions.keys() - context.limits.expired
+        if not isinstance(teachers, Mapping):
+            names = sorted(usable.intersection(teachers))
+            return TeacherWeights(1.0, {name: 1 / len(names) for name in names})
+        if not all(0 <= weight < math.inf for weight in teachers.values()):
+            raise ConfigError(
+                f"teachers= takes finite weights of at least 0, not {dict(teachers)}: correct them"
+            )
+        weights = {name: teachers[name] for name in sorted(usable.intersection(teachers)) if teachers[name]}
+        total = sum(weights.values())
+        return TeacherWeights(total, {name: weight / total for name, weight in weights.items()})
+
+    def _forward_like_loop(self, model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
+        """The script's `forward`, and what the loop does to the outputs of any batch, such as a temperature."""
+        logits, state = self._context.forward(model, inputs, state)
+        if isinstance(logits, Tensor):
+            logits = self._context.gate.like_loop(full_tensor(logits))
+        return logits, state
 
     def psi(
         self, inputs: Any, shares: Mapping[str, float], forward: Forward, mask: Tensor | None = None
@@ -50,13 +100,17 @@ class FurtherInputs:
         return self._for_backward(comparison.psi(batch, predictions, shares))
 
     def _for_backward(self, loss: Tensor) -> Tensor:
-        model, roots = self._context.model, [root for each in self._roots if (root := each()) is not None]
-        if self._is_first_call and roots:
+        if not loss.requires_grad:
+            return loss
+        model, output = self._context.model, None if self._output is None else self._output()
+        if output is not None and not self._knows_wrapper:
             _refuse_reentrant_ddp(loss, model)
-            self._ddp, self._is_first_call = _ddp_that_finds_unused(roots[0]), False
-        if self._ddp is not None and self._ddp.require_forward_param_sync:  # which is false under `no_sync`
+            self._ddp, self._knows_wrapper = _ddp_that_finds_unused(output), True
+        # That flag is false under `no_sync`.
+        if output is not None and self._ddp is not None and self._ddp.require_forward_param_sync:
             # These inputs may use weights that DDP has found unused by the batch, such as experts.
-            self._ddp.reducer.prepare_for_backward([*roots, loss])
+            self._losses.append(loss)
+            self._ddp.reducer.prepare_for_backward([output, *self._losses])
         return with_own_backward(loss, model)
 
 

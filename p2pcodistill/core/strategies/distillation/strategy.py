@@ -63,7 +63,7 @@ class Distillation(TeachingStrategy):
 
     def _begin(self, batch: Batch, step: int) -> Batch:
         self.last_loss = None
-        self.further_inputs.note_batch(batch)
+        self.further_inputs.note_batch(batch, step)
         batch = self.comparison.spread_mask(batch)
         self._monitor.measure_student(batch, step)
         return batch
@@ -106,8 +106,10 @@ class Distillation(TeachingStrategy):
         self.selection = TeacherSelection(
             context, self.fit, admits=self._admits, has_custom_loss=self.custom_loss is not None
         )
-        self.comparison = Comparison(context, self.custom_loss, skips_padding=self.fit is not None)
-        self.further_inputs = FurtherInputs(context, self.comparison)
+        self.comparison = Comparison(
+            context, self.custom_loss, skips_padding=self.fit is not None or self.custom_loss is not None
+        )
+        self.further_inputs = FurtherInputs(context, self.selection, self.comparison)
         self._monitor = BatchMonitor(self._gate, self.fit)
         self._balance = GradientBalancer(compares_probabilities=LOSSES[context.config.loss].needs_classes)
         self.loop = PostprocessingTracker(context.model, context.forward)
