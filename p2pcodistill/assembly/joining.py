@@ -111,7 +111,8 @@ def join(
         class_axis: The class dimension of the logits.
         forward: `forward(model, inputs, state) -> (logits, state)` runs a teacher on a batch, where `state` is what
             a recurrent model carries between batches. The default calls `model(inputs)`, or `model(*inputs)` for a
-            tuple. The model may return a loss along with its logits.
+            tuple, or `model(**inputs)` for a dictionary that the model does not take whole. The model may return a
+            loss along with its logits.
         criterion: `criterion(logits, targets)` returns a scalar loss. If you pass targets to `Codistiller.loss`, the
             site uses it to compare each teacher with the student, and to exclude teachers that would do harm.
             Without `validate`, the distillation weights (the teachers' coefficients in the loss) are fitted to

@@ -16,13 +16,13 @@ from p2pcodistill.core.checks.output_kind import WHERE
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.losses.outputs import OutputSpec, are_probabilities
-from p2pcodistill.core.models.device_memory import TeachersTooLargeError
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between, in_one_line, is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.layout import suggested_forward
 from p2pcodistill.core.strategies.distillation.strategy import Distillation
-from p2pcodistill.core.strategies.distillation.teacher_batch import TeacherBatch
+from p2pcodistill.core.strategies.distillation.teacher_batch import BATCH_NOT_FIRST, TeacherBatch
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
 
@@ -44,9 +44,7 @@ class ClassAxisCheck(Check):
                 f"class_axis={axis} is no axis of outputs of the shape {tuple(logits.shape)}: correct it"
             )
         if self._share < 1 and logits.ndim > 1 and axis % logits.ndim == 0:
-            raise ConfigError(
-                "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
-            )
+            raise ConfigError(BATCH_NOT_FIRST)
         return batch
 
 
@@ -105,13 +103,17 @@ def _run_teacher(
     logits, inputs = batch[:2]
     given = all_tensors(inputs)
     versions = [_version_of(tensor) for tensor in given]
+    example = ""
     try:
         with torch.no_grad():
             theirs = comparison.align(name, bank.runner.prepare(inputs, name), batch)
         if theirs.shape != logits.shape:
-            raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
+            example = suggested_forward(theirs.shape, logits.shape)
+            raise ValueError(
+                f"its outputs have the shape {tuple(theirs.shape)}, the student's {tuple(logits.shape)}"
+            )
     except Exception as error:  # whatever it is, the message quotes it
-        if is_transient_error(error) or isinstance(error, TeachersTooLargeError):
+        if is_transient_error(error) or isinstance(error, ConfigError):
             raise
         if not bank.is_like_student(name):
             raise ConfigError(
@@ -120,14 +122,10 @@ def _run_teacher(
             ) from error
         raise ConfigError(
             f"the model cannot be run as a teacher on this batch ({in_one_line(error)}): give p2pcodistill.join a forward= "
-            "that gets the student's logits from the inputs given to loss"
+            f"that gets the student's logits from the inputs given to loss{example and ', such as '}{example}"
         ) from error
     if outputs.kind != "none":
-        # With its gradient, because the memory for it must not be missing only after burn-in.
-        leaf = logits.detach().requires_grad_()
-        psi = comparison.psi(batch._replace(logits=leaf, uncut=None), {name: theirs}, {name: 1.0})
-        if psi.requires_grad:  # a custom loss may also have weights of its own, which must get no gradient
-            torch.autograd.grad(psi, leaf.hidden if isinstance(leaf, HeadLogits) else leaf, allow_unused=True)
+        comparison.dry_run(batch, theirs)
     if LOSSES[config.loss].needs_classes and not any(
         isinstance(each, HeadLogits) for each in (logits, theirs)
     ):
@@ -212,7 +210,8 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
         ):  # the other ranks may go on gathering the teacher
             raise
         return set()
-    return _weights_behind(logits, all_tensors(inputs))
+    outputs = [logits] if isinstance(logits, HeadLogits) else all_tensors(logits)
+    return {weight for each in outputs for weight in _weights_behind(each, all_tensors(inputs))}
 
 
 def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:

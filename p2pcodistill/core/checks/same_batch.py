@@ -1,5 +1,5 @@
 """Checks that the logits passed to `Codistiller.loss` belong to the inputs passed with them. A loop may have fetched its
-next batch in between.
+next batch in between, or have transposed the logits where the autograd graph does not show it.
 
 The student runs twice more on the inputs, called like a teacher but in its own train or eval mode. These two passes
 measure how much dropout makes the logits of one batch vary.
@@ -7,32 +7,34 @@ measure how much dropout makes the logits of one batch vary.
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.losses.patterns import pattern_of
 from p2pcodistill.core.models.batch import CachedBatch
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
 from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.distillation.layout import forward_with
 from p2pcodistill.core.strategies.distillation.strategy import Distillation
 from p2pcodistill.core.strategies.model_protocols import is_sliceable
+from p2pcodistill.errors import ConfigError
 
 _NUM_MISMATCHES = 8
 """So many updates have to show a mismatch before any shows a match, among the first `_MAX_UPDATES`."""
 _MAX_UPDATES = 20
 _MARGIN = 0.25
 """By so much, the given logits may correlate less with a pass than the two passes do with each other."""
-_MAX_COLUMNS = 4096
 _MATCH, _UNKNOWN, _MISMATCH = range(3)
 _WARNING = (
     "the logits given to loss are not what the model makes of the inputs given with them, so the student imitates answers "
-    "to other inputs: call loss before the next batch is fetched, and pass the inputs exactly as the model got them"
+    "to other inputs: call loss before the next batch is fetched, and pass the inputs exactly as the model got them. If "
+    "the loop reorders the logits, give p2pcodistill.join a forward= that does so, too"
 )
 
 
@@ -46,6 +48,7 @@ class SameBatchCheck(Check):
         self._num_left = _MAX_UPDATES if bank.teachers and bank.student.module is context.model else 0
         self._num_mismatches = 0
         self._finding: int | None = None
+        self._transposed: tuple[int, ...] | None = None  # the axes that explain the last mismatch
         self._put_off: tuple[Tensor, CachedBatch] | None = None
 
     def after_loss(self, batch: Batch, term: Tensor | None) -> None:
@@ -62,10 +65,10 @@ class SameBatchCheck(Check):
         ):
             self._finding = _MATCH
         elif bank.student.can_run_before_backward:
-            self._finding = self._compare(_pattern(given), batch.inputs)
+            self._finding = self._compare(pattern_of(given), batch.inputs)
         else:  # one update changes the logits far less than another batch would
             self._finding = _UNKNOWN
-            self._put_off = _pattern(given), CachedBatch(batch.inputs, None, None, bank.device)
+            self._put_off = pattern_of(given), CachedBatch(batch.inputs, None, None, bank.device)
 
     def after_update(self, step: int) -> None:
         """On every rank: draw the conclusion."""
@@ -82,17 +85,25 @@ class SameBatchCheck(Check):
         self._num_mismatches += finding == _MISMATCH
         if self._num_mismatches == _NUM_MISMATCHES:
             self._num_left = 0
+            if self._transposed is not None and self._context.config.fixed_weight > 0:
+                raise ConfigError(
+                    f"the loop swaps the axes {self._transposed} of the model's outputs where this cannot be repeated for "
+                    "teachers: give p2pcodistill.join a forward= that does so, too, such as "
+                    f"{forward_with(f'.transpose{self._transposed}')}"
+                )
             self._context.warn(_WARNING)
 
     def _compare(self, given: Tensor, inputs: Any) -> int:
         model, forward, bank = self._context.model, self._context.forward, self._context.teachers
-        is_sharded = bank.student.is_sharded
+        is_sharded, rearrange = bank.student.is_sharded, self._context.gate.rearrangement
         try:
             with (
                 same_random_numbers(bank.device),
                 isolated_eval(model, keeps_hooks=is_sharded, keeps_mode=True),
             ):
-                first, second = (_pattern(forward(model, own_containers(inputs), None)[0]) for _ in range(2))
+                outputs, _ = forward(model, own_containers(inputs), None)
+                first = pattern_of(rearrange(outputs))
+                second = pattern_of(rearrange(forward(model, own_containers(inputs), None)[0]))
         except Exception as error:  # the script's `forward` need only work on teachers
             if is_sharded and is_transient_error(error):
                 raise
@@ -104,26 +115,19 @@ class SameBatchCheck(Check):
             or not (usual := float((first * second).sum())) > 2 * _MARGIN
         ):
             return _UNKNOWN
-        return _MISMATCH if float((first * given).sum()) < usual - _MARGIN else _MATCH
+        if float((first * given).sum()) >= usual - _MARGIN:
+            return _MATCH
+        pairs = itertools.combinations(range(outputs.ndim), 2) if type(outputs) is Tensor else ()
+        explaining = (
+            pair
+            for pair in pairs
+            if outputs.shape[pair[0]] == outputs.shape[pair[1]]
+            and float((pattern_of(rearrange(outputs.transpose(*pair))) * given).sum()) >= usual - _MARGIN
+        )
+        self._transposed = next(explaining, None)
+        return _MISMATCH
 
 
 def passes_own_inputs(context: Context, batch: Batch) -> bool:
     """Whether this is a Trainer or the reference loop, which pass the model's very inputs and outputs."""
     return is_sliceable(batch.inputs) or context.judge.draw is not None
-
-
-def some_rows(logits: Any) -> Tensor:
-    """A matrix in float32 with some of the logits, always from the same places."""
-    rows = to_local(getattr(logits, "hidden", logits).detach()).squeeze().unsqueeze(-1)
-    rows = rows[:_MAX_COLUMNS].unsqueeze(-1).flatten(1)
-    return rows[:, :: 1 + rows.shape[1] // _MAX_COLUMNS].float()
-
-
-def _pattern(logits: Any) -> Tensor:
-    """How some of the logits differ from row to row, with a norm of 1. A script may shift or scale them."""
-    rows = some_rows(logits).nan_to_num(0, 0, 0)
-    rows = rows - rows.mean(0)
-    if rows.shape[1] > 1:
-        rows = rows - rows.mean(1, keepdim=True)
-    pattern: Tensor = rows / torch.linalg.vector_norm(rows)
-    return pattern

@@ -19,8 +19,9 @@ from torch import Tensor
 from torch.linalg import vector_norm as norm
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.checks.same_batch import passes_own_inputs, some_rows
+from p2pcodistill.core.checks.same_batch import passes_own_inputs
 from p2pcodistill.core.losses.masks import are_masked
+from p2pcodistill.core.losses.patterns import some_rows
 from p2pcodistill.core.models.batch import CachedBatch
 from p2pcodistill.core.models.compilation import compiler_stance
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
@@ -57,7 +58,9 @@ class LogitScaleCheck(Check):
     def before_loss(self, batch: Batch) -> Batch:
         context = self._context
         if not passes_own_inputs(context, batch):
-            change = self._loop.follow(batch.logits, batch.inputs, context.gate.outputs)
+            change = self._loop.follow(
+                batch.logits, batch.inputs, context.gate.outputs, context.gate.rearrangement
+            )
             if change.outputs is not None and not (self._num_left or change.is_shifted):
                 change = replace(change, outputs=None)  # they may be a language model's
             self._distillation.change = change
@@ -128,9 +131,8 @@ class LogitScaleCheck(Check):
             ):
                 for module in model.modules():  # running statistics are far off at the start
                     vars(module)["training"] = module.training and bool(module._buffers)
-                theirs = some_rows(
-                    apply_ops(steps, self._context.forward(model, own_containers(inputs), None)[0])
-                )
+                outputs, _ = self._context.forward(model, own_containers(inputs), None)
+                theirs = some_rows(apply_ops(steps, self._context.gate.rearrangement(outputs)))
         except Exception as error:  # the script's `forward` need only work on teachers
             if is_sharded and is_transient_error(error):
                 raise

@@ -19,6 +19,7 @@ from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
 from p2pcodistill.core.losses.outputs import OutputKind, OutputSpec
+from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_and_strip_metadata, strip_metadata
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy, TeachingStrategy
@@ -105,7 +106,10 @@ class BatchRouter:
     ) -> Tensor:
         """See `Codistiller.loss`."""
         needs_logits = self._has_teachers or self._has_own_strategies
-        if logits is None and needs_logits:
+        takes_anything = self._context.gate.outputs.kind == "none" and self._context.gate.criterion is None
+        if takes_anything and not isinstance(logits, HeadLogits):
+            logits = next(iter(all_tensors(logits)), None)
+        if logits is None and needs_logits and (self._has_own_strategies or not takes_anything):
             raise ConfigError(
                 "loss got None instead of logits, but this site learns from the predictions of others: let the model "
                 "return its logits, or add the table [global_model] to the files of all sites"

@@ -283,7 +283,7 @@ class CoreCodistiller:
         Args:
             logits: The model's outputs, as described by `outputs` and `class_axis` in `join`. With a fused loss that
                 never materialises logits, pass `HeadLogits`. With a global model, it may be None; the call then only
-                counts `targets` as tokens.
+                counts `targets` as tokens. With `outputs="none"` and no `criterion`, it may be anything.
             inputs: The batch's inputs, which are passed to the teachers through the `forward` of `join`.
             targets: The batch's targets, as the `criterion` of `join` takes them. With them, the gate compares each
                 teacher's loss on this batch with the student's. Without them, it only excludes teachers whose

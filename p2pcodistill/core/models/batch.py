@@ -36,6 +36,8 @@ class CachedBatch:
                 for leaf in leaves
             ]
         self.num_bytes = sum(leaf.nbytes for leaf, device in self._leaves if device is not None)
+        self.logits_shape: torch.Size | None = None
+        """That of the logits that the loop has passed with it, if any."""
         self.masked_classes: Tensor | None = None
         """Where the loop has masked its logits, if anywhere."""
         kind = device.type

@@ -29,10 +29,8 @@ _KEEPING = {"Alias", "Clone", "ToCopy", "LogSoftmax", *_PASSING}
 """They leave each prediction as it is, and where it is."""
 _PICKING = {"Index", "IndexSelect"}
 _SPLITTING = {"Split", "SplitWithSizes", "Unbind"}
-_MOVING = {
-    *("View", "UnsafeView", "ReshapeAlias", "AsStrided", "Squeeze", "Unsqueeze", "Permute", "Transpose", "T"),
-    *("Select", "Slice", *_SPLITTING, *_PICKING),
-}
+RESHAPING = {"View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze"}
+_MOVING = {*RESHAPING, "AsStrided", "Permute", "Transpose", "T", "Select", "Slice", *_SPLITTING, *_PICKING}
 _SHIFTING = {
     *(
         "Add",
@@ -134,17 +132,22 @@ def is_from_layer(tensor: Tensor) -> bool:
     return next(_changes_back(tensor), "") in _LAYERS
 
 
+def is_elementwise(node: Any) -> bool:
+    """Whether this autograd node leaves each number where it is."""
+    return any(operation_of(node) in known for known in (_KEEPING, _SHIFTING, _FUNCTIONS))
+
+
 def is_compiled(edge: Edge) -> bool:
     """Whether this is an output of compiled code."""
-    return _name(edge[0]) == COMPILED
+    return operation_of(edge[0]) == COMPILED
 
 
 def _changes_back(tensor: Tensor) -> Iterator[str]:
     edge: Edge | None = (tensor.grad_fn, tensor.output_nr) if tensor.grad_fn else None
     while edge is not None:
-        if (name := _name(edge[0])) not in _KEEPING and name not in _MOVING:
+        if (name := operation_of(edge[0])) not in _KEEPING and name not in _MOVING:
             yield name
-        edge = next((before for _, before in _inputs(edge)), None)
+        edge = next((before for _, before in route_inputs(edge)), None)
 
 
 class BackwardNode(NamedTuple):
@@ -158,7 +161,7 @@ class BackwardNode(NamedTuple):
     @property
     def name(self) -> str:
         """That of the operation."""
-        return _name(self.node)
+        return operation_of(self.node)
 
     @property
     def keeps_size(self) -> bool:
@@ -170,7 +173,7 @@ def backward_path(tensor: Tensor) -> Iterator[BackwardNode]:
     """The nodes that all of the tensor's gradient passes, as far as a route could. It ends before a parameter, whose node
     may outlast the batch."""
     edge = edge_of(tensor)
-    while len(inputs := [*_inputs(edge)]) == 1 and _name(edge[0]) not in _SPLITTING:
+    while len(inputs := [*route_inputs(edge)]) == 1 and operation_of(edge[0]) not in _SPLITTING:
         ((index, before),) = inputs
         if isinstance(getattr(before[0], "variable", None), nn.Parameter):
             break
@@ -204,23 +207,24 @@ def _way_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> tuple[Edge, tup
             return edge, passed
         if edge not in seen:
             seen.add(edge)
-            waiting.extend((before, (*passed, (edge[0], index))) for index, before in _inputs(edge))
+            waiting.extend((before, (*passed, (edge[0], index))) for index, before in route_inputs(edge))
     return None
 
 
-def _name(node: Any) -> str:
-    return _operation_of(node.name())
+def operation_of(node: Any) -> str:
+    """The name of the operation that has made this autograd node, such as `Transpose`."""
+    return _operation_named(node.name())
 
 
 @functools.lru_cache(maxsize=256)
-def _operation_of(node_name: str) -> str:
+def _operation_named(node_name: str) -> str:
     return re.sub(r"^.*::|Backward\d*$", "", node_name)
 
 
-def _inputs(edge: Edge) -> Iterator[tuple[int, Edge]]:
-    """Those by which a route may come, with their numbers."""
+def route_inputs(edge: Edge) -> Iterator[tuple[int, Edge]]:
+    """The inputs of this output by which a route may come, with their numbers."""
     node, number = edge
-    name = _name(node)
+    name = operation_of(node)
     if any(name in known for known in (_KEEPING, _MOVING, _SHIFTING, _FUNCTIONS)):
         indices = (number,) if name in _PASSING else (0, 1) if name in _SYMMETRIC else (0,)
         for index, before in enumerate(node.next_functions):
@@ -234,7 +238,7 @@ def _route(start: Edge, passed: tuple[Edge, ...], shape: torch.Size) -> LogitTra
     names: set[str] = set()
     lacks_factor = False
     for node, index in passed:
-        name = _name(node)
+        name = operation_of(node)
         if name != "View" or node._saved_self_sym_sizes != shape:
             names.add(name)
         if name == "Rsub" or (name == "Sub" and index):
@@ -278,7 +282,7 @@ def _learnt(node: Any) -> Tensor:
     """The output of `node`, if that is a parameter or a function of one. Raises _PackedError."""
     if isinstance(weights := getattr(node, "variable", None), Tensor):
         return weights.detach()
-    if node is None or _name(node) not in _FUNCTIONS:
+    if node is None or operation_of(node) not in _FUNCTIONS:
         raise _PackedError
-    function, keys = _FUNCTIONS[_name(node)]
+    function, keys = _FUNCTIONS[operation_of(node)]
     return function(_learnt(node.next_functions[0][0]), *_arguments(node, keys, 0))

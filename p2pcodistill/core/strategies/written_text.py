@@ -27,6 +27,7 @@ from torch.nn import functional
 
 from p2pcodistill.core.losses.batch_checks import are_finite_classes
 from p2pcodistill.core.losses.head_logits import gather_logits
+from p2pcodistill.core.models.forward import State
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
@@ -137,7 +138,12 @@ class WrittenText(TeachingStrategy):
     def _psi(self, name: str, tokens_BT: Tensor) -> Tensor:
         further_inputs = self._context.teaching.further_inputs
         assert further_inputs is not None, "written text only comes with distillation"
-        return further_inputs.psi(tokens_BT, {name: 1.0}, self._runner.run)
+        return further_inputs.psi(tokens_BT, {name: 1.0}, self._forward)
+
+    def _forward(self, model: nn.Module, tokens_BT: Tensor, state: State) -> tuple[Tensor, State]:
+        """With the logits arranged as in the loop, whose `class_axis` applies."""
+        logits, state = self._runner.run(model, tokens_BT, state)
+        return self._context.gate.rearrangement(logits), state
 
     def after_load(self, teacher: str, step: int) -> None:
         if (last := self._verdicts.pop(teacher, None)) is None:

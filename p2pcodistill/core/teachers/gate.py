@@ -54,6 +54,7 @@ from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import gather_logits
 from p2pcodistill.core.losses.outputs import ConstantBaseline, OutputSpec
 from p2pcodistill.core.models.logit_transforms import ElementwiseOp, apply_ops
+from p2pcodistill.core.models.rearrangement import Rearrangement
 from p2pcodistill.core.teachers.gate_stats import (
     NUM_COLUMNS,
     GateAccumulator,
@@ -116,6 +117,8 @@ class Gate:
         """The script's own; None for the default one of the `outputs`."""
         self.loop_steps: tuple[ElementwiseOp, ...] | None = None
         """What the training loop does to the outputs of any batch; None if teachers do not get its changes."""
+        self.rearrangement = Rearrangement()
+        """How the training loop has last reshaped, permuted or sliced the outputs. It comes before the `loop_steps`."""
         self._distillation_loss = loss
         self._baseline = ConstantBaseline()
         self._teachers = tuple(teachers)

@@ -41,6 +41,7 @@ from p2pcodistill.core.models.logit_transforms import (
     origin_of,
     trace_transform,
 )
+from p2pcodistill.core.models.rearrangement import Rearrangement
 from p2pcodistill.core.models.subclasses import strip_metadata
 
 _NUM_CALLS = 4
@@ -216,8 +217,10 @@ class PostprocessingTracker:
         self._has_followed = self._has_answered = False
         self._has_given_up = self._has_set_forward = False
 
-    def follow(self, logits: Any, inputs: Any, outputs: OutputSpec) -> BatchPostprocessing:
-        """The change behind the `logits` of a training batch."""
+    def follow(
+        self, logits: Any, inputs: Any, outputs: OutputSpec, layout: Rearrangement
+    ) -> BatchPostprocessing:
+        """The change behind the `logits` of a training batch, apart from the loop's rearrangement, which is `layout`."""
         calls = self._hook.take()
         if outputs.kind == "none" or not logits.ndim:
             return BatchPostprocessing()
@@ -233,7 +236,7 @@ class PostprocessingTracker:
             return replace(change, sight=self._settled.get(operations, TraceState.HIDDEN))
         if self._needs_hook(calls, operations):
             return replace(change, sight=TraceState.NEXT_TIME)
-        change = self._trace(change, logits, inputs, calls)
+        change = self._trace(change, logits, inputs, calls, layout)
         self._has_followed |= change.sight is TraceState.FOLLOWED
         if not self._has_followed:
             self._settled[operations] = change.sight
@@ -260,7 +263,12 @@ class PostprocessingTracker:
         return True
 
     def _trace(
-        self, hidden: BatchPostprocessing, logits: Tensor, inputs: Any, calls: list[_Call]
+        self,
+        hidden: BatchPostprocessing,
+        logits: Tensor,
+        inputs: Any,
+        calls: list[_Call],
+        layout: Rearrangement,
     ) -> BatchPostprocessing:
         starts = {edge: (call, tensor) for call in calls for tensor, edge, _ in call.tensors}
         if (route := trace_transform(logits, starts.__contains__)) is None:
@@ -273,6 +281,7 @@ class PostprocessingTracker:
         if num_own := len(of_forward.steps) + of_forward.lacks_factor:  # the script has seen to its teachers
             has_more = len(route.steps) + route.lacks_factor > num_own
             return hidden if has_more else replace(hidden, sight=TraceState.UNCHANGED)
+        answer = layout.to_shape(answer, logits.shape)
         is_aligned = answer.shape == logits.shape and of_forward.is_picked == route.is_picked
         steps = route.steps
         if route.lacks_factor:

@@ -24,7 +24,7 @@ from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES
 from p2pcodistill.core.models.batch import Batch, CachedBatch
 from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
-from p2pcodistill.core.models.forward import Forward, State, own_containers
+from p2pcodistill.core.models.forward import Forward, State, own_containers, tensor_in
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.validation.predictions import CachedPredictions
@@ -64,11 +64,12 @@ class CachedValidationBatches:
         if self._num_batches % self._stride == 0 and self._is_full and not self._bank.runner.carries_state:
             self._thin_out()
         if self._num_batches % self._stride == 0 and not self._is_full:
-            self._keep(self._with_masked_classes(batch))
+            self._keep(self._cached(batch))
         self._num_batches += 1
 
-    def _with_masked_classes(self, batch: Batch) -> CachedBatch:
+    def _cached(self, batch: Batch) -> CachedBatch:
         kept, gate = CachedBatch(*batch[1:], self._bank.device), self._gate
+        kept.logits_shape = batch.logits.shape
         may_mask = gate.loop_steps is not None and gate.outputs.kind not in ("numbers", "none")
         if may_mask and type(batch.logits) is Tensor and (masked := are_masked(batch.logits)).any():
             kept.masked_classes = masked.cpu()
@@ -77,8 +78,11 @@ class CachedValidationBatches:
 
     def _as_in_loop(self, logits: Any, batch: CachedBatch) -> Any:
         """With the loop's change."""
+        if self._gate.outputs.kind == "none" and (part := tensor_in(logits, batch.logits_shape)) is not None:
+            logits = part
         if not isinstance(logits, Tensor):
             return logits
+        logits = self._gate.rearrangement.to_shape(logits, batch.logits_shape)
         logits, masked = self._gate.like_loop(logits), batch.masked_classes
         if masked is None or masked.shape != logits.shape:
             return logits

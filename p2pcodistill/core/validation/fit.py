@@ -274,7 +274,7 @@ class TeacherWeightFit:
             # The script's `forward` need only work on teachers.
             with contextlib.suppress(Exception), isolated_eval(model, keeps_hooks=False):
                 predicted, _ = self._judge.forward(model, own_containers(batch.inputs), None)
-                logits: Tensor = change.of(predicted, batch.logits)
+                logits: Tensor = change.of(self._gate.rearrangement(predicted), batch.logits)
                 if logits.shape == batch.logits.shape:
                     return logits
         return batch.logits

@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.barriers import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.batch import Batch, CachedBatch
 from p2pcodistill.core.models.copying import in_eval_mode, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, forward_stateless
@@ -185,9 +186,16 @@ class Validator:
         if self.is_scripts and self.forward is not forward_stateless and self.gate.outputs.kind != "none":
             with same_random_numbers(self.bank.device):
                 found = [
-                    changes_outputs(self.bank, name, inputs, self.gate.outputs) for name in self.bank.kinds
+                    changes_outputs(self.bank, name, inputs, self._returned_outputs)
+                    for name in self.bank.kinds
                 ]
             self._changes_outputs = any(found)
+
+    @property
+    def _returned_outputs(self) -> OutputSpec:
+        """The meaning of the outputs before the training loop rearranges them."""
+        outputs = self.gate.outputs
+        return OutputSpec(outputs.kind, self.gate.rearrangement.source_axis(outputs.class_axis))
 
     def after_update(self, step: int, *, may_agree: bool) -> None:
         """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
@@ -465,7 +473,9 @@ class Validator:
     ) -> MixtureLosses:
         """If the student's loss is `expected`, because it has just been measured, the function is checked."""
         call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
-        ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks, self.time.mixing)
+        ensemble = Ensemble(
+            self.bank, self._returned_outputs, num_classes, call, self.ranks, self.time.mixing
+        )
         with self._falling_back():
             with self.time.one_pass():
                 own = ensemble.student_loss(expected, finds_label_loss=finds_label_loss, tempers=tempers)

@@ -12,13 +12,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.batch_checks import GatedPrediction, mask_invalid_teachers
-from p2pcodistill.core.losses.head_logits import materialize
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like, materialize
 from p2pcodistill.core.losses.masks import without_padding, zero_outside
-from p2pcodistill.core.models.forward import State
+from p2pcodistill.core.models.forward import State, all_tensors, tensor_in
 from p2pcodistill.core.models.subclasses import strip_metadata
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss
-from p2pcodistill.core.strategies.distillation.teacher_batch import TeacherBatch
+from p2pcodistill.core.strategies.distillation.layout import LoopLayout
+from p2pcodistill.core.strategies.distillation.teacher_batch import BATCH_NOT_FIRST, TeacherBatch
+from p2pcodistill.errors import ConfigError
+
+_COPY = ""
+"""A name that no site has."""
 
 
 class Comparison:
@@ -29,6 +35,7 @@ class Comparison:
     ) -> None:
         self._context, self._gate = context, context.gate
         self._custom_loss, self._skips_padding = custom_loss, skips_padding
+        self._layout = LoopLayout(context)
 
     def spread_mask(self, batch: Batch) -> Batch:
         """The `batch`, with a mask that has the axes of its logits. Raises ValueError if it has the wrong shape."""
@@ -41,9 +48,32 @@ class Comparison:
 
     def align(self, name: str, outputs: Any, batch: TeacherBatch) -> Tensor:
         """The prediction of the model `name`: its `outputs`, in the form of the student's logits."""
+        if self._gate.outputs.kind == "none":
+            outputs = self._one_tensor(outputs, batch.logits)
+        if batch.traced is not None and isinstance(batch.logits, Tensor):
+            outputs = gather_like(outputs, batch.logits)
+            is_cut = batch.traced.logits.shape != batch.logits.shape
+            if (rearrangement := self._layout.find(outputs, batch.traced, is_cut=is_cut)) is None:
+                return batch.logits.detach()  # the student's own prediction teaches it nothing
+            if is_cut and rearrangement.source_axis(0) % outputs.ndim:
+                raise ConfigError(BATCH_NOT_FIRST)
+            outputs = rearrangement(outputs)
         bank = self._context.teachers
         is_copy = name not in bank.teachers or bank.is_like_student(name)
-        return zero_outside(batch.mask, batch.postprocessing.of(outputs, batch.logits, is_copy=is_copy))
+        theirs = batch.postprocessing.of(outputs, batch.logits, is_copy=is_copy)
+        return zero_outside(batch.mask, theirs) if theirs.shape == batch.logits.shape else theirs
+
+    def _one_tensor(self, outputs: Any, logits: Tensor) -> Any:
+        """Outputs that are not distilled may be anything. The gate needs the part that its criterion takes, or else only
+        a tensor that is finite if they are."""
+        if (part := tensor_in(outputs, logits.shape)) is not None:
+            return part
+        if self._gate.criterion is not None or not isinstance(logits, Tensor):
+            return outputs
+        tops = [
+            full_tensor(each).max().float().to(logits.device) for each in all_tensors(outputs) if each.numel()
+        ]
+        return torch.stack([logits.new_zeros((), dtype=torch.float32), *tops]).max().expand(logits.shape)
 
     def psi(
         self,
@@ -83,9 +113,23 @@ class Comparison:
         )
         return psi * has_any
 
-    def psi_of_copy(self, teacher: nn.Module, batch: Batch, state: State) -> tuple[Tensor, State]:
-        """psi for a single copy of the student that is not in the teacher bank, and that copy's next recurrent state."""
+    def dry_run(self, batch: TeacherBatch, prediction: Tensor) -> None:
+        """Compute psi and its gradient for nothing, so that their memory is not missing only after burn-in. No weight gets
+        a gradient, not even one of a custom loss."""
+        leaf = batch.logits.detach().requires_grad_()
+        psi = self.psi(batch._replace(logits=leaf, uncut=None), {_COPY: prediction}, {_COPY: 1.0})
+        if psi.requires_grad:
+            torch.autograd.grad(psi, leaf.hidden if isinstance(leaf, HeadLogits) else leaf, allow_unused=True)
+
+    def predict(self, copy: nn.Module, batch: Batch, state: State) -> tuple[TeacherBatch, Tensor, State]:
+        """Run a `copy` of the student that is not in the teacher bank on all of a training batch. Returns that batch, the
+        prediction and the copy's next recurrent state."""
         with torch.no_grad():
-            outputs, state = self._context.forward(teacher, batch.inputs, state)
-        whole = self.whole(batch)
-        return self.psi(whole, {"": self.align("", outputs, whole)}, {"": 1.0}), state
+            outputs, state = self._context.forward(copy, batch.inputs, state)
+        whole = self.whole(batch)._replace(traced=batch)
+        return whole, self.align(_COPY, outputs, whole), state
+
+    def psi_of_copy(self, copy: nn.Module, batch: Batch, state: State) -> tuple[Tensor, State]:
+        """psi with such a `copy` as the only teacher, and its next recurrent state."""
+        whole, prediction, state = self.predict(copy, batch, state)
+        return self.psi(whole, {_COPY: prediction}, {_COPY: 1.0}), state

@@ -83,9 +83,9 @@ class FurtherInputs:
 
     def _forward_like_loop(self, model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
         """The script's `forward`, and what the loop does to the outputs of any batch, such as a temperature."""
-        logits, state = self._context.forward(model, inputs, state)
+        gate, (logits, state) = self._context.gate, self._context.forward(model, inputs, state)
         if isinstance(logits, Tensor):
-            logits = self._context.gate.like_loop(full_tensor(logits))
+            logits = gate.like_loop(gate.rearrangement(full_tensor(logits)))
         return logits, state
 
     def psi(

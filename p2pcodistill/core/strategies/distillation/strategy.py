@@ -9,6 +9,7 @@ model. psi is the distillation loss. `Distillation.loss` is this equation, and e
 |---|---|
 | which teachers, and their weights | `selection` |
 | on which inputs | `teacher_batch`, and `further_inputs` for others than the batch |
+| in which layout | `layout` |
 | which loss | `comparison` |
 | what the selection learns from a batch | `measuring` |
 | the bound on the gradient, relative to that of the script's own loss | `losses.balance` |
@@ -76,14 +77,15 @@ class Distillation(TeachingStrategy):
 
     def _examples(self, batch: Batch, *, is_balanced: bool) -> tuple[TeacherBatch, GradientJunction | None]:
         """The examples on which teachers run, and the point in the autograd graph at which their gradient is bounded."""
-        batch, junction = batch._replace(logits=self._gate.comparable(batch.logits)), None
+        traced, junction = batch, None
+        batch = batch._replace(logits=self._gate.comparable(batch.logits))
         if is_balanced and self.fit is not None and self.custom_loss is None:
             junction = self._balance.meeting(self._gate.outputs, batch.logits, self._monitor.labels(batch))
         if junction is not None:
             batch = batch._replace(logits=junction.apart(batch.logits))
         # Outputs that are not compared may be anything, such as the loss of the whole batch.
         share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
-        return TeacherBatch.of(batch, share)._replace(postprocessing=self.change), junction
+        return TeacherBatch.of(batch, share)._replace(postprocessing=self.change, traced=traced), junction
 
     def _predict(self, teachers: Collection[str], examples: TeacherBatch) -> dict[str, Tensor]:
         outputs = self._bank.runner.predict(examples.inputs, teachers)

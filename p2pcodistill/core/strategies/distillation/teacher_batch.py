@@ -13,6 +13,8 @@ from p2pcodistill.core.strategies.model_protocols import is_sliceable
 from p2pcodistill.core.teachers.logit_postprocessing import BatchPostprocessing
 from p2pcodistill.errors import ConfigError
 
+BATCH_NOT_FIRST = "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
+
 
 class TeacherBatch(NamedTuple):
     """The examples on which teachers run. The `mask` has the axes of the logits, which are 0 outside of it."""
@@ -25,6 +27,8 @@ class TeacherBatch(NamedTuple):
     """The logits of the whole batch, if `logits` are just a slice of them."""
     postprocessing: BatchPostprocessing = BatchPostprocessing()
     """How the loop has got the logits from the model's outputs."""
+    traced: Batch | None = None
+    """The whole batch, if its autograd graph may show that the loop has rearranged the outputs."""
 
     @classmethod
     def of(cls, batch: Batch, share: float = 1.0) -> TeacherBatch:

@@ -92,9 +92,7 @@ class FrozenTeacher(TeachingStrategy):
                 psi, self._state = self._comparison.psi_of_copy(self._part.module, batch, self._state)
                 self.last_loss = psi.detach()
                 return self._config.distillation_weight * self.share * psi
-            # With its gradient, whose memory has to be there as well.
-            tried = batch._replace(logits=batch.logits.detach().requires_grad_())
-            torch.autograd.backward(self._comparison.psi_of_copy(self._part.module, tried, None)[0])
+            self._comparison.dry_run(*self._comparison.predict(self._part.module, batch, None)[:2])
         except Exception as error:
             if self._num_updates >= TRIAL_UPDATE:
                 raise
