@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.output_kind import WHERE
 from p2pcodistill.core.config.losses import LOSSES
-from p2pcodistill.core.losses.head_logits import HeadLogits
+from p2pcodistill.core.losses.head_logits import HeadLogits, graph_output
 from p2pcodistill.core.losses.outputs import OutputSpec, are_probabilities
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between, in_one_line, is_transient_error
@@ -210,7 +210,7 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
         ):  # the other ranks may go on gathering the teacher
             raise
         return set()
-    outputs = [logits] if isinstance(logits, HeadLogits) else all_tensors(logits)
+    outputs = all_tensors(graph_output(logits))
     return {weight for each in outputs for weight in _weights_behind(each, all_tensors(inputs))}
 
 

@@ -143,6 +143,11 @@ def as_head_logits(logits: object) -> HeadLogits | None:
     return logits if isinstance(logits, HeadLogits) else None
 
 
+def graph_output(logits: Any) -> Any:
+    """The tensor at which the autograd graph of these logits ends: for `HeadLogits`, the hidden states."""
+    return logits.hidden if isinstance(logits, HeadLogits) else logits
+
+
 def _gather(weight: Any, dtype: torch.dtype) -> Tensor:
     """All of a weight. The gradient of a sharded one becomes the mean over its ranks, as all others of the model do."""
     if not (is_sharded(weight) and weight.requires_grad and torch.is_grad_enabled()):

@@ -8,13 +8,14 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.losses.head_logits import graph_output
 
 _MAX_COLUMNS = 4096
 
 
 def some_rows(logits: Any) -> Tensor:
     """A matrix in float32 with some of the logits, always from the same places."""
-    rows = to_local(getattr(logits, "hidden", logits).detach()).squeeze().unsqueeze(-1)
+    rows = to_local(graph_output(logits).detach()).squeeze().unsqueeze(-1)
     rows = rows[:_MAX_COLUMNS].unsqueeze(-1).flatten(1)
     return rows[:, :: 1 + rows.shape[1] // _MAX_COLUMNS].float()
 

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.head_logits import graph_output
 from p2pcodistill.core.models.batch import CachedBatch
 from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import same_random_numbers, sample_of
@@ -85,4 +86,4 @@ class ReplayCheck:
         # Compiled code could overwrite the logits that the script has just shown, and rounds otherwise.
         with batch.opened() as (inputs, _, _):
             logits = eagerly(lambda: self._bank.runner.dry_run(inputs, self._name, follows=follows))
-        return sample_of(full_tensor(all_tensors(getattr(logits, "hidden", logits))[0])).nan_to_num(0, 0, 0)
+        return sample_of(full_tensor(all_tensors(graph_output(logits))[0])).nan_to_num(0, 0, 0)

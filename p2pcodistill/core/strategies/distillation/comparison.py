@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.batch_checks import GatedPrediction, mask_invalid_teachers
-from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like, materialize
+from p2pcodistill.core.losses.head_logits import gather_like, graph_output, materialize
 from p2pcodistill.core.losses.masks import without_padding, zero_outside
 from p2pcodistill.core.models.forward import State, all_tensors, tensor_in
 from p2pcodistill.core.models.subclasses import strip_metadata
@@ -119,7 +119,7 @@ class Comparison:
         leaf = batch.logits.detach().requires_grad_()
         psi = self.psi(batch._replace(logits=leaf, uncut=None), {_COPY: prediction}, {_COPY: 1.0})
         if psi.requires_grad:
-            torch.autograd.grad(psi, leaf.hidden if isinstance(leaf, HeadLogits) else leaf, allow_unused=True)
+            torch.autograd.grad(psi, graph_output(leaf), allow_unused=True)
 
     def predict(self, copy: nn.Module, batch: Batch, state: State) -> tuple[TeacherBatch, Tensor, State]:
         """Run a `copy` of the student that is not in the teacher bank on all of a training batch. Returns that batch, the

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.losses.head_logits import HeadLogits
+from p2pcodistill.core.losses.head_logits import graph_output
 from p2pcodistill.core.models.copying import same_random_numbers
 from p2pcodistill.core.models.forward import Forward, State, own_containers
 from p2pcodistill.core.models.sharding import replicated_by_ddp, sharded_root, with_own_backward
@@ -41,8 +41,7 @@ class FurtherInputs:
 
     def note_batch(self, batch: Batch, step: int) -> None:
         """Call this with each training batch, before the other methods."""
-        logits: object = batch.logits
-        self._output = weakref.ref(logits.hidden if isinstance(logits, HeadLogits) else batch.logits)
+        self._output = weakref.ref(graph_output(batch.logits))
         self._step, self._losses = step, []
 
     def loss(self, inputs: Any, teachers: Teachers | None, mask: Tensor | None) -> Tensor | None:
