@@ -24,6 +24,7 @@ from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.group.joining import await_start
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.forward import map_tensors
+from p2pcodistill.core.models.hooks import add_forward_hook, add_forward_pre_hook
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.own_model.events import (
@@ -67,7 +68,7 @@ class SimulatedCodistiller(Codistiller):
         self._has_stepped = False
         self._hook = None
         if not isinstance(model := self.context.model, torch.jit.ScriptModule):  # which takes no hooks
-            self._hook = model.register_forward_pre_hook(_Hook(self._note_call), with_kwargs=True)
+            self._hook = add_forward_pre_hook(model, _Hook(self._note_call), with_kwargs=True)
 
     def _note_call(self, arguments: Any, keywords: dict[str, Any]) -> None:
         if self._has_stepped or torch.is_grad_enabled() in self._inputs:
@@ -128,7 +129,7 @@ class SimulatedCodistiller(Codistiller):
         model, ranks, judge = self.context.model, self.context.ranks, self.context.judge
         with ExitStack() as hooks:
             if self._hook is not None:
-                hooks.enter_context(model.register_forward_hook(_Hook(note_call), with_kwargs=True))
+                hooks.enter_context(add_forward_hook(model, _Hook(note_call), with_kwargs=True))
             self.ending.validation_loss()
         if not judge.returns_metric:  # the loss is that of a sample of the batches that it shows
             held_out.clear()
@@ -173,6 +174,8 @@ class SimulatedCodistiller(Codistiller):
 
     def close(self) -> None:
         """See `Codistiller`."""
+        if self._hook is not None:  # a site that only teaches or tests makes no step
+            self._hook.remove()
         if not self.validations.is_closed:
             atexit.register(_tell_late_restoring, self.validations)
         super().close()
@@ -191,13 +194,13 @@ def _tell_late_restoring(validations: ValidationLog) -> None:
 
 
 class _Hook:
-    """A hook around `forward` that does nothing in compiled code, and in copies of the model."""
+    """A hook around `forward` that does nothing in compiled code.
+
+    Models that 0.14.0 or an earlier release has pickled before their first step name this class, and create it without
+    `note`."""
 
     def __init__(self, note: Callable[..., None] | None = None) -> None:
         self._note = note
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _Hook, ()
 
     def __call__(self, _: torch.nn.Module, *call: Any) -> None:
         if not torch.compiler.is_compiling() and self._note is not None:

@@ -24,6 +24,7 @@ from p2pcodistill.core.checks.replicas import sample_of
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.hooks import add_attribute, remove_attribute
 from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.errors import ConfigError, GroupError
@@ -107,11 +108,11 @@ class Codistillation(Callback):  # type: ignore[misc]
             os.environ.update(self._hidden)
         # The tuner trains before `on_fit_start`, without any callbacks, and `validation_step` may call `loss`.
         if stage == "fit" or self._codistiller is None:
-            pl_module.codistiller = idle_codistiller()
+            add_attribute(pl_module, "codistiller", idle_codistiller())
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage == "fit" or self._codistiller is None:
-            vars(pl_module).pop("codistiller", None)
+            remove_attribute(pl_module, "codistiller")
             self._release_trainer()
 
     def _release_trainer(self) -> None:
@@ -123,7 +124,6 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._bracket = self._budget = self._validation = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        del pl_module.codistiller  # teachers are copies of the module
         options: dict[str, Any] = {"weight": WEIGHT_FOLLOWS, **self._options}
         if trainer.is_global_zero:
             forget_exports()
@@ -334,7 +334,7 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     def _end(self, pl_module: LightningModule) -> None:
         pl_module.codistiller.close()
-        del pl_module.codistiller
+        remove_attribute(pl_module, "codistiller")
         self._codistiller = self._updates = self._checkpoints = None
 
     def state_dict(self) -> dict[str, Any]:

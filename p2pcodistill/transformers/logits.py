@@ -11,10 +11,12 @@ from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.core.losses.head_logits import as_head_logits
+from p2pcodistill.core.models.hooks import add_forward_hook
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.strategies.distillation import first_rows
 from p2pcodistill.errors import ConfigError
@@ -118,16 +120,28 @@ class LogitsRecorder:
             getattr(unwrap(model), "active_peft_config", None), "is_prompt_learning", False
         )
         self._hidden: Any = None
+        self._hook: RemovableHandle | None = None
         self.is_validating = False
         """Whether a call without gradients is going to be observed."""
 
     def keep_hidden(self) -> None:
-        """From now on, remember what the model's body returns."""
+        """Until `close`, remember what the model's body returns."""
 
         def keep(_: nn.Module, __: Any, output: Any) -> None:
             self._hidden = output if torch.is_grad_enabled() or self.is_validating else None
 
-        self._body.register_forward_hook(keep)
+        self.close()
+        self._hook = add_forward_hook(self._body, keep)
+
+    def reopen(self) -> None:
+        """For another training after `close`."""
+        if self._hook is not None:
+            self.keep_hidden()
+
+    def close(self) -> None:
+        """Leave the model as it was."""
+        if self._hook is not None:
+            self._hook.remove()
 
     def forget_hidden(self) -> None:
         """Free what the model's body has returned last."""

@@ -220,6 +220,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             Path(self.args.output_dir), resume_from_checkpoint, self.codistillation_site
         )
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
+        self._comparison.student.reopen()
         try:
             if self._head is not None and self._checkpoint is None and not self.state.global_step:
                 self._head.fit(self.codistiller)
@@ -227,6 +228,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             end_training(self)
             self._has_ended = not self.is_cut_short
         finally:
+            self._comparison.student.close()
             if self._budget is not None:
                 self._budget.release()
             if self._codistiller is not None:

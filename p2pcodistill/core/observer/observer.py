@@ -20,21 +20,21 @@ they have arrived. So an ordinary step never synchronises.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import is_sharded
+from p2pcodistill.core.models.hooks import add_load_pre_hook
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.updates import checksums
 from p2pcodistill.core.observer import lookahead
@@ -151,8 +151,7 @@ class UpdateObserver:
         if self._sampler is not None:
             step_listeners().add(self)
         if judges_writes and part is not None:
-            with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
-                self._load_hook = part.module.register_load_state_dict_pre_hook(_LoadHook(self))  # type: ignore[no-untyped-call]
+            self._watch_loads(part.module)
 
     @property
     def _has_optimizer(self) -> bool:
@@ -375,6 +374,16 @@ class UpdateObserver:
             if self._judges_writes:
                 self._watch_gradient(sampler)
 
+    def _watch_loads(self, module: torch.nn.Module) -> None:
+        observer = weakref.ref(self)
+
+        def hook(*_: object) -> None:
+            if (alive := observer()) is not None:
+                alive.note_load()
+
+        with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
+            self._load_hook = add_load_pre_hook(module, hook)
+
     def _watch_gradient(self, sampler: WeightSampler) -> None:
         """Hook the gradient of one weight near the output. FSDP2 only calls post-accumulation hooks, so a shard gets one."""
         if self._gradient_hook is not None:
@@ -391,7 +400,7 @@ class UpdateObserver:
                 alive._on_gradient(name, None if is_shard else gradient)
 
         register = weight.register_post_accumulate_grad_hook if is_shard else weight.register_hook
-        self._gradient_hook = register(hook)  # type: ignore[no-untyped-call]
+        self._gradient_hook = register(unserializable_hook(hook))  # type: ignore[no-untyped-call]
 
     def _begin_update(self) -> None:
         if not self._step.has_begun and self._judges_writes:
@@ -478,18 +487,3 @@ class UpdateObserver:
         self._has_counted_by_hand = ended.is_by_hand and (has_happened or self._has_counted_by_hand)
         if has_happened and not timeline.is_undone_in(ended.step):
             timeline.count.add(ended.step)
-
-
-class _LoadHook:
-    """Notifies the observer of `load_state_dict`. In a copy or a pickle of the model, it does nothing, and needs no
-    p2pcodistill."""
-
-    def __init__(self, observer: UpdateObserver) -> None:
-        self._observer = weakref.ref(observer)
-
-    def __call__(self, _module: nn.Module, *_: object) -> None:
-        if (observer := self._observer()) is not None:
-            observer.note_load()
-
-    def __reduce__(self) -> tuple[Any, Sequence[Any]]:
-        return functools.partial, (itertools.chain,)

@@ -24,6 +24,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 
 from p2pcodistill.core.models.forward import all_tensors
+from p2pcodistill.core.models.hooks import is_traced
 from p2pcodistill.core.models.stopwatch import Activity, Stopwatch
 from p2pcodistill.core.telemetry.training_events import TimeSpent
 
@@ -75,13 +76,16 @@ class WorkMeter:
             self._of_last_updates.append(self._of_update)
             self._of_update = _Work()
 
+    def _is_counting(self) -> bool:
+        return not torch.compiler.is_compiling() and threading.get_ident() == self._thread and not is_traced()
+
     def _before_call(self, _module: nn.Module, _arguments: Any) -> None:
-        if not torch.compiler.is_compiling() and threading.get_ident() == self._thread:
+        if self._is_counting():
             self._calls.append(0)
 
     def _after_call(self, module: nn.Module, *call: Any) -> None:
         """`call` ends with the output. After an exception, PyTorch leaves out the keywords."""
-        if torch.compiler.is_compiling() or threading.get_ident() != self._thread or not self._calls:
+        if not (self._is_counting() and self._calls):
             return
         by_layers = self._calls.pop()
         if (size := self._sizes.get(module)) is None:
