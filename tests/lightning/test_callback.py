@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import os
+import pickle
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +96,19 @@ def fit(
         model, inputs, inputs, ckpt_path="last"
     )
     return model
+
+
+def test_copies_of_the_module_have_no_codistiller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    copies = []
+
+    def save(_trainer: Any, module: Classifier, *_: Any) -> None:
+        assert module.codistiller.is_connected and b"p2pcodistill" not in pickle.dumps(module)
+        copies.append(copy.deepcopy(module))
+
+    callbacks = integration.Codistillation(), LambdaCallback(on_train_batch_end=save)
+    model = fit(ScriptedExchange(), tmp_path, monkeypatch, *callbacks, max_steps=2)
+    assert len(copies) == 2
+    assert not any({"codistiller", "__getstate__"} & vars(each).keys() for each in (model, *copies))
 
 
 def test_a_step_for_each_update_and_none_is_lost_by_a_stop(

@@ -34,3 +34,21 @@ def test_the_charge_does_not_depend_on_how_the_loop_calls_its_model(
     with torch.no_grad():
         model.eval()(torch.cat([batch] * 3))
     assert charged == [pytest.approx(3, rel=0.25 if calls_parts else 0)]
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.")  # it is deprecated
+def test_a_trace_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    for hooks in ("pre_hooks", "hooks", "hooks_always_called", "hooks_with_kwargs"):
+        monkeypatch.setattr(nn.modules.module, f"_global_forward_{hooks}", OrderedDict())
+    model, batch = nn.Sequential(nn.Linear(3, 2)), torch.ones(4, 3)
+    stopwatch: Any = SimpleNamespace(activity="training")
+    charged: list[float] = []
+    meter = WorkMeter(stopwatch, lambda _activity, num_passes: charged.append(num_passes))
+    torch.jit._trace.trace(model, batch, check_trace=False)
+    torch.fx.symbolic_trace(model)
+    model(batch)
+    meter.end_update()
+    stopwatch.activity = "teachers"
+    with torch.no_grad():
+        model(batch)
+    assert charged == [1] and type(charged[0]) is float

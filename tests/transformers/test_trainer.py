@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import pickle
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -471,7 +472,9 @@ def test_logits_are_compared_although_trl_does_not_compute_any(site: Site, tmp_p
     )
     integration.codistil(trainer)
     codistiller = trainer.codistiller
+    assert student.model._forward_hooks and b"p2pcodistill" not in pickle.dumps(student.model)
     trainer.train()
+    assert not student.model._forward_hooks
     expected = divergence(site.teacher, student, rows, shifts=True)
     torch.testing.assert_close(codistiller.last_distillation_loss, expected, rtol=1e-2, atol=0)
     assert site.meaning == (None, trainer.processing_class.get_vocab())
