@@ -226,10 +226,14 @@ class Place(StrictModel):
     @classmethod
     def of(cls, config: NodeConfig) -> Place:
         """The place of the site with this file."""
-        members, training = config.training_members, config.training
-        seed = training.seed if training.order_seed is None else training.order_seed
+        members, seed = config.training_members, cls.seed_of(config.training)
         index = (*members, *config.testing_members).index(config.name)
         return cls(index=index, num_members=len(members), seed=seed, members=members)
+
+    @staticmethod
+    def seed_of(training: TrainingConfig) -> int:
+        """The `seed` of a site with this table."""
+        return training.seed if training.order_seed is None else training.order_seed
 
 
 class GroupSpec(ExchangeSpec, LaunchSpec):

@@ -17,6 +17,7 @@ from p2pcodistill.cli.parsing import (
     Commands,
     add_set,
     add_ways,
+    global_model_flag,
     positive,
     require_file_first,
     with_way,
@@ -29,6 +30,7 @@ examples:
   p2pcodistill simulate train.py --sites 64 --topology ring star --average
   p2pcodistill simulate train.py --step-time 0.5 --bandwidth-mbit 20
   p2pcodistill simulate -m lab.train --real-nodes --outer-optimizer orthogonal
+  p2pcodistill simulate nodes/paper.toml --script train.py
   p2pcodistill simulate pair --data corpus/
   p2pcodistill simulate --resume latest
 
@@ -37,6 +39,9 @@ model with the outer optimizer orthogonal), and as a local-only baseline at
 each site. A flag for one mode leaves out the others. In the script's
 arguments, {name}, {number}, {num_sites}, {seed} and {folder} are replaced with
 each site's values.
+
+With a site's file, as node takes it, all sites run the script with its
+settings, and are named after its members. Flags take precedence.
 
 Scripts run in virtual time: steps and links follow a simulated clock, so
 results do not depend on this machine's speed. Only the columns "rel. time" and
@@ -79,7 +84,7 @@ def add_simulate(commands: Commands) -> None:
     """Add this command to those of the command line."""
     simulate = commands.add_parser(
         "simulate",
-        usage="%(prog)s [FILE | -m MODULE] [options] [-- ARGUMENT ...]",
+        usage="%(prog)s [FILE] [--script SCRIPT | -m MODULE] [options] [-- ARGUMENT ...]",
         help="run several sites on this machine and compare them with baselines",
         description="Run your training script or a scenario at several sites on this machine, compare the "
         "result with local-only training, and write a report.",
@@ -88,13 +93,15 @@ def add_simulate(commands: Commands) -> None:
     file = simulate.add_argument(
         "file",
         metavar="FILE",
-        help="your script (.py), a scenario (.toml), or the name of one in simulations/, such as pair",
+        help="your script (.py), a site's file or a scenario (.toml), or a scenario's name, such as pair",
     )
     arguments = simulate.add_argument(
         "arguments", metavar="ARGUMENT", nargs="+", help="after --: arguments that are passed to the script"
     )
-    # With nargs "?" and "*", argparse would not let options stand between the two.
-    file.required = arguments.required = False
+    # A site's file and a script take up the other two, and options may follow them before the script's arguments do.
+    later = simulate.add_argument("later_arguments", nargs="+", help=argparse.SUPPRESS)
+    # With nargs "?" and "*", argparse would not let options stand between them.
+    file.required = arguments.required = later.required = False
     simulate.add_argument(
         "--topology",
         metavar="GRAPH",
@@ -153,7 +160,9 @@ def add_simulate(commands: Commands) -> None:
     )
     add_set(simulate)
     script = simulate.add_argument_group("for a script")
-    script.add_argument("-m", "--module", help="a module in place of FILE, as for python -m")
+    program = script.add_mutually_exclusive_group()
+    program.add_argument("--script", help="your script, if FILE is a site's file")
+    program.add_argument("-m", "--module", help="a module in place of a script, as for python -m")
     script.add_argument(
         "--site",
         metavar="'NAME ARGUMENTS'",
@@ -192,11 +201,12 @@ def _simulate(options: argparse.Namespace) -> int:
     from p2pcodistill.simulation.scenario.file import load_scenario_table
     from p2pcodistill.simulation.scenario.loading import find_scenario
 
+    options.arguments = [*(options.arguments or ()), *(options.later_arguments or ())] or None
     _take_file_from_graphs(options)
     require_file_first(options.file, options.data, options.topology)
     if options.resume is not None and options.namespaces:
         raise ConfigError("--resume keeps the network with which the run was started: leave out --namespaces")
-    if options.resume is not None and options.file is None and options.module is None:
+    if options.resume is not None and not _given(options, "file", "script", "module"):
         for name in (*_FOR_BOTH, *_FOR_SCRIPTS):
             if getattr(options, name):
                 raise ConfigError(
@@ -204,19 +214,16 @@ def _simulate(options: argparse.Namespace) -> int:
                     "add --resume to its whole command"
                 )
         return resume(options.resume, run_root=options.runs, stream=sys.stdout, seeds=options.seeds or ())
-    if options.module is not None:
-        if options.file is not None:  # argparse takes the module's first argument for a file
-            options.arguments = [options.file, *(options.arguments or ())]
-        options.file = f"{options.module}.py"
-    if options.file is None:
+    site_file = _take_site_file(options)
+    if site_file is None and options.file is None and not _given(options, "script", "module"):
         raise ConfigError("simulate needs a scenario: pass FILE, or --resume RUN to continue one")
     overrides = [f"seeds={options.seeds}"] if options.seeds else []
     overrides += _step_time_overrides(options)
-    path = Path(options.file)
+    path = Path(options.file or "")
     table = None
-    if path.suffix == ".py":
-        table = _scenario_of_script(path, options)
-        path = Path(path.name)  # as if the scenario were in the working folder
+    if site_file is not None or _given(options, "script", "module"):
+        table = _scenario_of_script(options, _settings(site_file, options))
+        path = Path(_program_of(table["group"]).name)  # as if the scenario were in the working folder
     elif path.suffix in (".ipynb", ".sh") or any(each.endswith(".py") for each in options.arguments or ()):
         raise ConfigError(
             f"simulate starts a Python file itself: name that in place of {path.name!r}, as in simulate train.py --ranks 2"
@@ -274,7 +281,7 @@ def _step_time_overrides(options: argparse.Namespace) -> list[str]:
 def _take_file_from_graphs(options: argparse.Namespace) -> None:
     """If FILE follows `--topology`, argparse takes it for a further graph, and a script's first argument for the FILE."""
     *graphs, last = options.topology or [""]
-    if not graphs or options.module is not None:
+    if not graphs or _given(options, "script", "module"):
         return
     if options.file is not None:
         if not last.endswith((".py", ".toml")):
@@ -283,6 +290,64 @@ def _take_file_from_graphs(options: argparse.Namespace) -> None:
             raise ConfigError(f"{last} is no graph: if it is an argument of {options.file}, put it after --")
         options.arguments = [options.file, *(options.arguments or ())]
     options.topology, options.file = graphs, last
+
+
+def _take_site_file(options: argparse.Namespace) -> Path | None:
+    """Sort the positional words into a site's file, which is returned, the `script`, and its `arguments`. Any other FILE
+    stays. A site's file may precede the script or follow it, but what follows `--` is always the script's."""
+    from p2pcodistill.simulation.scenario.site_file import is_site_file
+
+    words = [*filter(None, [options.file]), *(options.arguments or ())]
+    num_passed = len(options.words) - options.words.index("--") - 1 if "--" in options.words else 0
+    own = words[: max(0, len(words) - num_passed)][:2]
+    has_flag = bool(_given(options, "script", "module"))
+    file = next((word for word in own if word.endswith(".toml")), None)
+    if file is not None:
+        words.remove(file)
+        own.remove(file)
+    if options.script is not None and own:
+        raise ConfigError(
+            f"beside --script, FILE is a site's file (.toml): leave out {own[0]}, or put it after -- if it is the script's"
+        )
+    if not has_flag:
+        if words and words[0].endswith(".py") and (own or file is None):
+            options.script = words.pop(0)
+        elif file is None or file != options.file or not is_site_file(Path(file)):
+            return None
+    options.file, options.arguments = None, words or None
+    return None if file is None else Path(file)
+
+
+def _settings(site_file: Path | None, options: argparse.Namespace) -> dict[str, Any]:
+    """The program to run, and those settings of the site's file that no flag replaces, as keys of a scenario."""
+    from p2pcodistill.simulation.scenario.site_file import read_site_settings
+
+    program = _given(options, "script", "module")
+    if site_file is None:
+        return {"group": program}
+    settings, notes = read_site_settings(site_file, program, options.set)
+    sys.stderr.writelines(f"p2pcodistill: {note}\n" for note in notes)
+    if options.topology:
+        settings.pop("topology", None)
+    if options.average or global_model_flag(options):
+        keys = settings.get("codistillation", {})
+        keys.pop("averaging_share", None)
+        if options.average:
+            settings.pop("global_model", None)
+        elif wait_s := keys.pop("wait_s", None):  # a global model has that key in its own table
+            settings["global_model"] = {"wait_s": wait_s} | settings.get("global_model", {})
+    is_counted = options.sites not in (None, len(settings.get("sites", ())))
+    if (
+        is_counted
+        or options.site
+        or any(each.partition("=")[0].strip() == "num_sites" for each in options.set)
+    ):
+        settings.pop("sites", None)
+    return settings
+
+
+def _program_of(group: dict[str, Any]) -> Path:
+    return Path(group.get("script") or f"{group['module']}.py")
 
 
 def _located(graph: str) -> str:
@@ -313,32 +378,35 @@ def _given(options: argparse.Namespace, *names: str) -> dict[str, Any]:
     return {name: getattr(options, name) for name in names if getattr(options, name) is not None}
 
 
-def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """What a scenario file would say in place of these options."""
+def _scenario_of_script(options: argparse.Namespace, settings: dict[str, Any]) -> dict[str, Any]:
+    """What a scenario file would say in place of these options, and of the `settings` that go with them."""
     from p2pcodistill.core.config.strict import override
     from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
     from p2pcodistill.simulation.scenario.graphs import implied_sites
     from p2pcodistill.simulation.scenario.model import PAIR
 
-    assigned = override({}, options.set)
+    assigned = override(settings, options.set)
     if "topology" in assigned and len(options.topology or ()) > 1:
         raise ConfigError("--topology lists the graphs to compare: leave out --set topology")
     graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or [DEFAULT_TOPOLOGY]
     ways = _ways(options, assigned)
-    if graphs == [PAIR] and (options.sites or len(options.site or ())) > 2:
+    if settings.get("codistillation", {}).get("averaging_share") and assigned["codistillation"].get(
+        "averaging_share"
+    ):
+        ways[0]["name"] = "averaged"
+    if graphs == [PAIR] and (options.sites or len(options.site or settings.get("sites", ()))) > 2:
         ways[1:] = [way for way in ways[1:] if way["kind"] != "global-model"]  # it needs a connected graph
-    table: dict[str, Any] = {
+    group = {"script_arguments": [], "num_ranks": 1} | settings["group"]
+    group |= {"script_arguments": options.arguments} if options.arguments else {}
+    path = _program_of(group)
+    table: dict[str, Any] = settings | {
         "name": "-".join(re.findall(r"[A-Za-z0-9]+", path.stem))[:40] or "script",
-        "report": {"title": options.module or path.name},
-        "group": {
-            **({"module": options.module} if options.module else {"script": str(path)}),
-            "script_arguments": options.arguments or [],
-            "num_ranks": options.ranks or 1,
-        },
+        "report": {"title": group.get("module") or path.name},
+        "group": group | {"num_ranks": options.ranks or group["num_ranks"]},
         "arms": [*ways, {"name": "alone", "kind": "alone"}],
     }
     if options.outer_optimizer:
-        table["global_model"] = {"outer_optimizer": options.outer_optimizer}
+        table["global_model"] = table.get("global_model", {}) | {"outer_optimizer": options.outer_optimizer}
     if len(ways) > 1:
         table["report"]["extra_arms"] = [arm["name"] for arm in ways[1:]]
     if options.sites == 1 or len(options.site or ()) == 1:
@@ -349,7 +417,9 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         raise ConfigError("--site lists the sites, and --sites counts them: leave one out")
     if options.site:
         table["sites"] = [_site(text) for text in options.site]
-    elif options.sites or ("sites" not in assigned and implied_sites(graphs, Path()) is None):
+    elif "sites" not in settings and (
+        options.sites or ("sites" not in assigned and implied_sites(graphs, Path()) is None)
+    ):
         table["num_sites"] = options.sites or (_NUM_COMPARED_SITES if len(graphs) > 1 else 2)
     if link := _given(options, "bandwidth_mbit", "latency_ms"):
         table["links"] = [{"between": "all", **link}]
@@ -357,7 +427,8 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
 
 
 def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[str, Any]]:
-    """The arms in which the sites work together, as nodes do with `--wait`. `assigned` has the keys of `--set`."""
+    """The arms in which the sites work together, as nodes do with `--wait`. `assigned` has the keys of `--set` and
+    of a site's file."""
     from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
 
     keys = given if isinstance(given := assigned.get("codistillation"), dict) else {}
@@ -369,7 +440,7 @@ def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[st
     has_chosen = "averaging_share" in keys or "arms" in assigned
     if options.average and (has_chosen or "global_model" in assigned):
         raise ConfigError("--set has already chosen a training mode: leave out --average")
-    if "global_model" in with_way({}, options):
+    if "global_model" in with_way(assigned, options):
         return [one_model]
     if options.average:
         return [averaged]
