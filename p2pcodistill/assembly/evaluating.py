@@ -89,6 +89,7 @@ def evaluate_teachers(
         spec.codistillation.model_copy(update={"averaging_share": 0.0, "weight": 1.0}),
         exchange=exchange,
         teachers=[teachers],
+        members=spec.members,
         num_students=0,  # nobody gets the model
         forward=forward,
         run=spec.run,

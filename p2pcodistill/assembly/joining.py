@@ -136,7 +136,8 @@ def join(
             weights. The models must be classifiers, and their architectures may differ.
         teacher_models: For each teacher with a different architecture, an instance of its model, keyed by the site's
             name. It must take the same inputs and predict the same classes as `model`, and its weights are ignored.
-            `forward` is called with these models, too.
+            `forward` is called with these models, too. You may list any member, this site included, so that the same
+            dictionary suits every graph and the local-only baseline.
         make_teacher: A function that builds and parallelises an untrained model like `model`. Pass it if `model`
             cannot be copied, as with tensor parallelism.
         write: `write(teacher, num_rows, num_tokens)` samples token ids of shape `(num_rows, num_tokens)` from a
@@ -264,6 +265,7 @@ class Script(core.Extension):
         if (simulation := read_simulation()) is not None:
             from p2pcodistill.assembly.simulated import SimulatedCodistiller  # late: no real run needs it
 
+            options["members"] = (*simulation.members, *options.get("members", ()))
             return SimulatedCodistiller(simulation, part, config, **options)
         return Codistiller(part, config, **options)
 

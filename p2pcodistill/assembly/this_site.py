@@ -105,6 +105,8 @@ class Simulation(StrictModel):
 
     start_file: Path | None = None
     """Under `simulate`: exists once all sites are ready to train."""
+    members: tuple[str, ...] = ()
+    """The sites of the run that this one is compared with. The node of a baseline or of a pair does not know them all."""
     num_tokens: int | None = None
     """The budget of the global model that this run is compared with, unless only the script knows it."""
     num_shares: int = 1

@@ -178,7 +178,10 @@ class ScriptBaseline:
             this_site.NUM_SITES_VARIABLE: place.num_members,
             this_site.SEED_VARIABLE: place.seed,
         }
-        told = this_site.Simulation(num_tokens=None if budget is None else max(1, budget.spent.own_tokens))
+        told = this_site.Simulation(
+            members=self._plan.roster.names,
+            num_tokens=None if budget is None else max(1, budget.spent.own_tokens),
+        )
         return {
             **{name: os.environ.get(name, str(value)) for name, value in site.items()},
             **originals.environment(self._folder, os.environ.get("PYTHONPATH"), files.launches),

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.assembly.state import read_state
+from p2pcodistill.assembly.this_site import SIMULATION_VARIABLE, Simulation
 from p2pcodistill.cli import main
 from p2pcodistill.cli.baseline import ScriptBaseline
 from p2pcodistill.core.config.site import parse_peer
@@ -143,3 +145,8 @@ def test_without_the_flag_no_lone_model_of_an_earlier_attempt_stays_in_place(
 def test_a_refused_second_training_leaves_the_verdict() -> None:
     log(GroupStarted(0, 1, 1), ANEW, TrainingRefused(1), GroupExited(2, None))
     assert has_verdict() == (True, True)
+
+
+def test_the_baselines_script_is_told_the_members(baseline: ScriptBaseline) -> None:
+    variables = baseline._variables(SiteHistory.of([]), baseline._originals(), StartFiles(RUN))
+    assert Simulation.model_validate_json(variables[SIMULATION_VARIABLE]).members == ("berlin", "tokyo")

@@ -73,6 +73,7 @@ def train() -> None:
         optimizer,
         validate=lambda model: F.cross_entropy(model(held_out[0]), held_out[1]),
         num_steps=NUM_STEPS,
+        teacher_models={str(number): model for number in range(site.num_sites) if "lists models" in does},
         weight=32,
     )
     if "sums" in does:

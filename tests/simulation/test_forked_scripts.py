@@ -128,7 +128,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
 
 @pytest.fixture(scope="module")
 def alone(project: Project) -> Run:
-    return project.run(ALONE, [(), (), ()])
+    return project.run(ALONE, [["lists models"]] * 3)
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,9 @@ checks."""
 from __future__ import annotations
 
 import functools
+import itertools
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -45,6 +46,8 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.validation.validator import Validate, Validator, check_validate
 from p2pcodistill.errors import ConfigError
 
+_NUM_LISTED = 12
+
 
 @dataclass(frozen=True, kw_only=True)
 class CodistillerOptions:
@@ -55,6 +58,8 @@ class CodistillerOptions:
     teachers: Sequence[Mapping[str, float]]
     """A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its positive
     weight. There is a single table if the graph never changes, and none without teachers."""
+    members: Sequence[str] = ()
+    """The sites that `teacher_models` may name besides the teachers. Their models are not used."""
     num_students: int = 1
     """The neighbours that learn from this student. If there are none, it publishes nothing."""
     clock: Callable[[], float] = time.monotonic
@@ -118,6 +123,10 @@ class CodistillerComponents:
         """False if predictions travel in their place."""
 
         part = ModelPart.of(model, given.published, config.local) if stand_in is None else stand_in.part
+        if given.exchange is not None:
+            _check_teacher_models(given, has_predictions=stand_in is not None)
+            if self.collaboration.writes_weights:
+                _require_one_architecture(part, given)
         if stand_in is None and given.make_teacher is not None:
             part = replace(part, make_copy=given.make_teacher)
         # Ranks may join before DDP has given them all the same weights.
@@ -148,10 +157,6 @@ class CodistillerComponents:
         self.stopwatch = Stopwatch(given.clock, timed_on)  # a GPU's events measure real time
 
         context = self._context(student, no_teachers, ranks, warn)
-        if given.exchange is not None:
-            _check_teacher_models(
-                given.teacher_models, context.teachers.teachers, has_predictions=stand_in is not None
-            )
         self.batches = BatchRouter(
             context,
             self.strategies,
@@ -175,7 +180,7 @@ class CodistillerComponents:
         return TeacherCollaboration(
             given.exchange,
             given.teachers,
-            given.teacher_models,
+            of_teachers(given.teacher_models, given.teachers),
             published=given.published,
             has_students=given.num_students > 0,
             on_host=config.keeps_neighbours_on_host and not given.strategies,
@@ -237,18 +242,34 @@ def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) ->
         )
 
 
-def _check_teacher_models(
-    models: Collection[str], teachers: Collection[str], *, has_predictions: bool
-) -> None:
-    """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
-    if models and has_predictions:
+def of_teachers[Model](
+    models: Mapping[str, Model], schedule: Sequence[Mapping[str, float]]
+) -> dict[str, Model]:
+    """Those of the members' `models` whose sites teach in any table of the `schedule`."""
+    return {name: model for name, model in models.items() if any(name in table for table in schedule)}
+
+
+def _require_one_architecture(part: ModelPart, given: CodistillerOptions) -> None:
+    """Raise ConfigError if `teacher_models` shows that a member of a global model has another model than `part`."""
+    for name, model in of_teachers(given.teacher_models, given.teachers).items():
+        if ModelPart.of(model, given.published).schema() != part.schema():
+            raise ConfigError(
+                f"teacher_models= gives {name!r} another architecture, but a global model needs the same at all sites: "
+                "codistil instead, or let all sites build the same model"
+            )
+
+
+def _check_teacher_models(given: CodistillerOptions, *, has_predictions: bool) -> None:
+    """Raise ConfigError if there are models for others than the members, or for neighbours that only send predictions."""
+    if given.teacher_models and has_predictions:
         raise ConfigError(
             "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
             "as models may differ anyway"
         )
-    for name in models:
-        if name not in teachers:
-            listed = ", ".join(teachers) or "it has none"
+    members = [*dict.fromkeys(itertools.chain(given.members, *given.teachers))]
+    for name in given.teacher_models:
+        if name not in members:
+            listed = ", ".join(map(repr, members[:_NUM_LISTED])) + ", ..." * (len(members) > _NUM_LISTED)
             raise ConfigError(
-                f"teacher_models= names {name!r}, who does not teach this site ({listed}): correct it"
+                f"teacher_models= names {name!r}, which is no member of this run: use the sites' names ({listed})"
             )

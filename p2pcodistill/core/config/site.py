@@ -457,6 +457,8 @@ class CoreSpec(StrictModel):
     """Name of the run. Versions of teachers are only comparable within one run."""
     teachers: Annotated[tuple[dict[str, float], ...], Field(min_length=1)]
     """This site's teachers and their weights: one table per exchange, used in turn; a single one for a fixed graph."""
+    members: tuple[str, ...] = ()
+    """All members of the run, this site included."""
     num_students: NonNegativeInt
     """How many sites learn from this one; if none do, nothing is published."""
     codistillation: CodistillationConfig

@@ -25,6 +25,7 @@ from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.checks.opacus import refuse_opacus
 from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
 from p2pcodistill.core.codistill.progress import TrainingProgress
+from p2pcodistill.core.codistill.wiring import of_teachers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, START_FILE_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
@@ -164,8 +165,9 @@ def join(
     try:
         capacity = extension.capacity(part.read(), spec)
         names = {name for table in spec.teachers for name in table}
-        capacity.num_given_models = len(names if options.get("strategies") else others)
-        capacity.require_store_room({name: other.read() for name, other in others.items()})
+        unlike = of_teachers(others, spec.teachers)
+        capacity.num_given_models = len(names if options.get("strategies") else unlike)
+        capacity.require_store_room({name: other.read() for name, other in unlike.items()})
         capacity.require_frames_fit()
         capacity.require_memory(part, ranks, validates=options["validate"] is not None)
     except ConfigError:
@@ -177,6 +179,7 @@ def join(
         spec.codistillation,
         exchange,
         teachers=spec.teachers,
+        members=spec.members,
         num_students=spec.num_students,
         snapshots_on_device=spec.frames.device == "model",
         process_group=ranks.group,
@@ -299,7 +302,8 @@ def find_node(
 def connect(
     reached: LaunchSpec | Attachment, part: ModelPart, others: Mapping[str, ModelPart], *, is_rank_zero: bool
 ) -> GroupExchange:
-    """The exchange of this rank. Its teachers have models like `part`, except for the `others`."""
+    """The exchange of this rank. Its teachers have models like `part`, except for those among the `others`."""
+    others = of_teachers(others, (reached.spec if isinstance(reached, Attachment) else reached).teachers)
     schema, schemas = part.schema(), {name: other.schema() for name, other in others.items()}
     make_exchange = virtual.connect if (virtual := virtual_time.of(reached)) else GroupExchange
     return make_exchange(

@@ -308,6 +308,7 @@ class CorePlan[ConfigT: CoreConfig]:
             site=config.name,
             run=config.run,
             teachers=tuple(dict(table) for table in schedule),
+            members=self.roster.names,
             num_students=len(self.students),
             codistillation=self._codistillation,
             frames=config.frames,

@@ -29,7 +29,6 @@ def join(joining: Joining) -> None:
     options["testing"] = CrossSiteTesting(spec.site, test, spec.cross_site, unlike)
     if spec.only_tests:
         joining.exchange.trains = False
-        options["teacher_models"] = {}  # it has no teachers
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,7 +78,11 @@ class ScriptJob:
         """The variables for the node of `site`, or for its impostor's `machine`, on top of `others`. A lone site keeps its
         number, and so its data."""
         python_path = {**os.environ, **others}.get("PYTHONPATH")
-        simulation = Simulation(start_file=self._start_file, **budget_shares(self._scenario, self._job.arm))
+        simulation = Simulation(
+            start_file=self._start_file,
+            members=self._scenario.site_names,
+            **budget_shares(self._scenario, self._job.arm),
+        )
         variables = {
             **self._originals.environment(self._start_file.parent / (machine or site), python_path),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),

@@ -9,13 +9,16 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, linear, reference_of
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError, MalformedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 
 INPUTS = torch.randn(5, 3, generator=torch.Generator().manual_seed(0))
@@ -107,8 +110,42 @@ def test_models_that_do_not_fit_are_told_with_the_first_batch(exchange: Scripted
             loss(tokyo=other)
 
 
+@pytest.mark.parametrize(
+    "teachers", [[{}], [{"tokyo": 1.0}], [{}, {"tokyo": 1.0}]], ids=["none", "one", "in turn"]
+)
+def test_any_member_may_have_a_model_and_only_teachers_use_theirs(
+    exchange: ScriptedExchange, teachers: list[dict[str, float]]
+) -> None:
+    models = {name: deep(1, num_classes=4 if name == "tokyo" else 9) for name in ("berlin", "lima", "tokyo")}
+    keys: dict[str, Any] = {"exchange": exchange, "teachers": teachers, "members": [*models]}
+    codistiller = Codistiller(linear(0), EACH_STEP, teacher_models=models, **keys)
+    assert codistiller.loss(linear(0)(INPUTS), INPUTS) == 0
+    bank = codistiller.context.teachers
+    assert [*bank.teachers] == [*teachers[-1]] and not any(map(bank.is_like_student, bank.teachers))
+    with pytest.raises(ConfigError, match=r"'rome'.*'berlin', 'lima', 'tokyo'"):
+        Codistiller(linear(0), EACH_STEP, teacher_models=models | {"rome": deep(1)}, **keys)
+
+
+def test_a_global_model_only_takes_models_like_its_own() -> None:
+    def member(other: nn.Module) -> Codistiller:
+        return make_codistiller(
+            deep(0),
+            CodistillationConfig(),
+            exchange=MemoryBoard().exchange("berlin", ["tokyo"]),
+            teachers=[{"tokyo": 1.0}],
+            site="berlin",
+            global_model=GlobalModelConfig(wait_s=0),
+            weight=1,
+            teacher_models={"tokyo": other},
+        )
+
+    member(deep(1)).close()
+    with pytest.raises(ConfigError, match="'tokyo' another architecture"):
+        member(linear(0))
+
+
 def test_models_for_others_are_refused(exchange: ScriptedExchange) -> None:
-    with pytest.raises(ConfigError, match=r"'tokio'.*\(tokyo\)"):
+    with pytest.raises(ConfigError, match=r"'tokio', which is no member.*\('tokyo'\)"):
         joined(exchange, tokio=deep(1))
     assert joined(None, tokyo=deep(1)).num_steps == 0, "a script that runs alone has no teachers"
     model = linear(0)
