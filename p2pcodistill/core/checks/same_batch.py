@@ -8,12 +8,13 @@ measure how much dropout makes the logits of one batch vary.
 from __future__ import annotations
 
 import itertools
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.losses.patterns import pattern_of
+from p2pcodistill.core.losses.masks import are_masked
+from p2pcodistill.core.losses.patterns import pattern_of, some_rows
 from p2pcodistill.core.models.batch import CachedBatch
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
 from p2pcodistill.core.models.forward import own_containers
@@ -38,6 +39,19 @@ _WARNING = (
 )
 
 
+class _Patterns(NamedTuple):
+    """Of the logits without their masked classes, and of the outputs before the loop's margins and masks, if known."""
+
+    of_logits: Tensor
+    of_outputs: Tensor
+
+    @classmethod
+    def of(cls, logits: Tensor, outputs: Tensor | None) -> _Patterns:
+        rows = some_rows(logits)
+        unmasked = pattern_of(rows.masked_fill(are_masked(rows), 0.0))
+        return cls(unmasked, pattern_of(logits if outputs is None else outputs))
+
+
 class SameBatchCheck(Check):
     """Tests one batch in each of the first updates. All ranks test equally often, since a forward pass may contain
     collectives."""
@@ -49,7 +63,7 @@ class SameBatchCheck(Check):
         self._num_mismatches = 0
         self._finding: int | None = None
         self._transposed: tuple[int, ...] | None = None  # the axes that explain the last mismatch
-        self._put_off: tuple[Tensor, CachedBatch] | None = None
+        self._put_off: tuple[_Patterns, CachedBatch] | None = None
 
     def after_loss(self, batch: Batch, term: Tensor | None) -> None:
         """The dry run has shown whether the logits also depend on a carried state."""
@@ -57,7 +71,6 @@ class SameBatchCheck(Check):
         if not self._num_left or self._finding is not None:
             return
         outputs = self._distillation.change.outputs  # without the loop's margins and masks
-        given = batch.logits if outputs is None else outputs
         if (
             passes_own_inputs(self._context, batch)
             or bank.runner.carries_state
@@ -65,10 +78,13 @@ class SameBatchCheck(Check):
         ):
             self._finding = _MATCH
         elif bank.student.can_run_before_backward:
-            self._finding = self._compare(pattern_of(given), batch.inputs)
+            self._finding = self._compare(_Patterns.of(batch.logits, outputs), batch.inputs)
         else:  # one update changes the logits far less than another batch would
             self._finding = _UNKNOWN
-            self._put_off = pattern_of(given), CachedBatch(batch.inputs, None, None, bank.device)
+            self._put_off = (
+                _Patterns.of(batch.logits, outputs),
+                CachedBatch(batch.inputs, None, None, bank.device),
+            )
 
     def after_update(self, step: int) -> None:
         """On every rank: draw the conclusion."""
@@ -93,7 +109,8 @@ class SameBatchCheck(Check):
                 )
             self._context.warn(_WARNING)
 
-    def _compare(self, given: Tensor, inputs: Any) -> int:
+    def _compare(self, patterns: _Patterns, inputs: Any) -> int:
+        given = patterns.of_outputs
         model, forward, bank = self._context.model, self._context.forward, self._context.teachers
         is_sharded, rearrange = bank.student.is_sharded, self._context.gate.rearrangement
         try:
@@ -115,17 +132,16 @@ class SameBatchCheck(Check):
             or not (usual := float((first * second).sum())) > 2 * _MARGIN
         ):
             return _UNKNOWN
-        if float((first * given).sum()) >= usual - _MARGIN:
-            return _MATCH
+        least = max(usual - _MARGIN, float((first * patterns.of_logits).sum()) + _MARGIN)
         pairs = itertools.combinations(range(outputs.ndim), 2) if type(outputs) is Tensor else ()
         explaining = (
             pair
             for pair in pairs
             if outputs.shape[pair[0]] == outputs.shape[pair[1]]
-            and float((pattern_of(rearrange(outputs.transpose(*pair))) * given).sum()) >= usual - _MARGIN
+            and float((pattern_of(rearrange(outputs.transpose(*pair))) * patterns.of_logits).sum()) >= least
         )
         self._transposed = next(explaining, None)
-        return _MISMATCH
+        return _MISMATCH if self._transposed or float((first * given).sum()) < usual - _MARGIN else _MATCH
 
 
 def passes_own_inputs(context: Context, batch: Batch) -> bool:

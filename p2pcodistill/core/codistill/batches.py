@@ -19,7 +19,6 @@ from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
 from p2pcodistill.core.losses.outputs import OutputKind, OutputSpec
-from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_and_strip_metadata, strip_metadata
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy, TeachingStrategy
@@ -106,10 +105,14 @@ class BatchRouter:
     ) -> Tensor:
         """See `Codistiller.loss`."""
         needs_logits = self._has_teachers or self._has_own_strategies
-        takes_anything = self._context.gate.outputs.kind == "none" and self._context.gate.criterion is None
-        if takes_anything and not isinstance(logits, HeadLogits):
-            logits = next(iter(all_tensors(logits)), None)
-        if logits is None and needs_logits and (self._has_own_strategies or not takes_anything):
+        gate = self._context.gate
+        has_logits = isinstance(logits, Tensor | HeadLogits)
+        if gate.outputs.kind == "none" and gate.criterion is None and not has_logits:
+            logits, mask = (
+                torch.zeros((), device=self._context.teachers.device) if needs_logits else None,
+                None,
+            )
+        if logits is None and needs_logits:
             raise ConfigError(
                 "loss got None instead of logits, but this site learns from the predictions of others: let the model "
                 "return its logits, or add the table [global_model] to the files of all sites"
@@ -119,10 +122,12 @@ class BatchRouter:
                 f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
             )
         logits = cast("Tensor | None", strip_metadata(logits))  # from here on, `HeadLogits` pass for a tensor
-        labels = targets if self._context.gate.criterion else strip_metadata(targets)
+        labels = targets if gate.criterion else strip_metadata(targets)
         terms: list[Tensor | None] = []
         if torch.is_grad_enabled():
-            self._progress.note_batch(logits, strip_metadata(targets), self._context.gate.outputs.class_axis)
+            self._progress.note_batch(
+                logits if has_logits else None, strip_metadata(targets), gate.outputs.class_axis
+            )
             is_compared = needs_logits or self._collaboration.distils
             if logits is not None and (needs_logits or self._collaboration.takes_batches):
                 if self._passes_targets is None:

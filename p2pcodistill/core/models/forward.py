@@ -85,9 +85,13 @@ def all_tensors(state: State) -> list[Tensor]:
     return []
 
 
-def tensor_in(outputs: Any, shape: Size | None) -> Tensor | None:
-    """The first tensor of this `shape` among a model's `outputs`."""
-    return next((strip_metadata(each) for each in all_tensors(outputs) if each.shape == shape), None)
+def part_of_shape(outputs: Any, shape: Size | None) -> Any:
+    """The tensor of this `shape` among a model's `outputs`; the `outputs` as they are if there is none. Raises ValueError
+    if there are several."""
+    parts = [each for each in all_tensors(outputs) if each.shape == shape]
+    if len(parts) > 1:
+        raise ValueError(f"it returns {len(parts)} tensors of the shape that loss got")
+    return strip_metadata(parts[0]) if parts else outputs
 
 
 def own_containers(inputs: Any) -> Any:

@@ -22,6 +22,8 @@ from p2pcodistill.core.distributed.shards import is_sharded
 
 Edge: TypeAlias = tuple[Any, int]
 """A node of the graph, and which of its outputs is meant."""
+MoveArgument: TypeAlias = Callable[[Any, Tensor], Tensor | None]
+"""See `rearrangement.argument_mover`."""
 
 _PASSING = {"_DDPSink", "BackwardHookFunction"}
 """Each of their outputs is the input of the same number."""
@@ -182,10 +184,12 @@ def backward_path(tensor: Tensor) -> Iterator[BackwardNode]:
     yield BackwardNode(*edge, None)
 
 
-def trace_transform(tensor: Tensor, is_start: Callable[[Edge], bool]) -> LogitTransform | None:
+def trace_transform(
+    tensor: Tensor, is_start: Callable[[Edge], bool], move: MoveArgument = lambda *_: None
+) -> LogitTransform | None:
     """The shortest one from any start; None if there is none that could be repeated."""
     try:
-        return None if (way := _way_to(tensor, is_start)) is None else _route(*way, tensor.shape)
+        return None if (way := _way_to(tensor, is_start)) is None else _route(*way, tensor.shape, move)
     except RuntimeError:  # a backward pass has freed the arguments
         return None
 
@@ -232,7 +236,9 @@ def route_inputs(edge: Edge) -> Iterator[tuple[int, Edge]]:
                 yield index, before
 
 
-def _route(start: Edge, passed: tuple[Edge, ...], shape: torch.Size) -> LogitTransform | None:
+def _route(
+    start: Edge, passed: tuple[Edge, ...], shape: torch.Size, move: MoveArgument
+) -> LogitTransform | None:
     """`passed` are the nodes from the last one back, each with the number of the input by which the route comes."""
     steps: list[ElementwiseOp] = []
     names: set[str] = set()
@@ -252,8 +258,13 @@ def _route(start: Edge, passed: tuple[Edge, ...], shape: torch.Size) -> LogitTra
                     return None
                 lacks_factor = True
                 continue
-            if any(is_sharded(each) or (each.numel() > 1 and names & _MOVING) for each in step.tensors):
-                return None  # its arguments are not where the numbers are now
+            if any(map(is_sharded, step.tensors)):
+                return None
+            if names & _MOVING:  # its arguments are not where the numbers are now
+                moved = {id(each): move(node, each) for each in step.tensors if each.numel() > 1}
+                if any(each is None for each in moved.values()):
+                    return None
+                step = ElementwiseOp(function, tuple(moved.get(id(each), each) for each in step.arguments))
             steps.append(step)
     if lacks_factor and names & _OFFSETTING:
         return None

@@ -8,7 +8,7 @@ these operations, and the caller picks one by the shape of the model's outputs.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -113,6 +113,15 @@ class Rearrangement(NamedTuple):
             axis = step.source_axis(axis)
         return axis
 
+    def for_all_examples(self) -> Rearrangement:
+        """Without the slices of the first axis, which pick examples of one batch."""
+        kept = (
+            step
+            for step in self.steps
+            if not (isinstance(step, Index) and step.axis == 0 and isinstance(step.key, slice))
+        )
+        return self._replace(steps=tuple(kept))
+
     @property
     def permutations(self) -> tuple[Permute, ...]:
         """The steps that change the order of the elements."""
@@ -121,19 +130,36 @@ class Rearrangement(NamedTuple):
 
 def rearrangements_of(logits: Tensor) -> Iterator[Rearrangement]:
     """All that end in `logits`, from the shortest on. They pass through elementwise operations, and leave them out."""
-    yield (found := Rearrangement(logits.shape))
-    edge: Edge = logits.grad_fn, logits.output_nr
+    return (tail for _, tail in _tails(logits))
+
+
+def argument_mover(logits: Tensor) -> Callable[[Any, Tensor], Tensor | None]:
+    """A function that takes the autograd node of an elementwise operation behind the `logits`, and a further argument of
+    it, such as a factor for each class. It rearranges that argument like the logits, or returns None if it cannot."""
+
+    def move(node: Any, argument: Tensor) -> Tensor | None:
+        tail = next((tail for each, tail in _tails(logits) if each is node), None)
+        return None if tail is None else tail(argument.expand(tail.start))
+
+    return move
+
+
+def _tails(logits: Tensor) -> Iterator[tuple[Any, Rearrangement]]:
+    """The autograd nodes from the `logits` back, each with the rearrangement that follows it."""
+    found, edge = Rearrangement(logits.shape), (logits.grad_fn, logits.output_nr)
+    yield edge[0], found
     while edge[0] is not None:
         inputs = [before for _, before in route_inputs(edge)]
         if is_elementwise(edge[0]):  # a smaller operand is broadcast, such as a bias
             inputs = [before for before in inputs if _shape_at(before) == found.start]
         elif inputs and (step := _step_of(edge[0], _shape_at(inputs[0]), found.start)) is not None:
-            yield (found := Rearrangement(_shape_at(inputs[0]), (step, *found.steps)))
+            found = Rearrangement(_shape_at(inputs[0]), (step, *found.steps))
         else:
             return
         if len(inputs) != 1:
             return
         (edge,) = inputs
+        yield edge[0], found
 
 
 def _shape_at(edge: Edge) -> torch.Size:

@@ -143,7 +143,7 @@ class WrittenText(TeachingStrategy):
     def _forward(self, model: nn.Module, tokens_BT: Tensor, state: State) -> tuple[Tensor, State]:
         """With the logits arranged as in the loop, whose `class_axis` applies."""
         logits, state = self._runner.run(model, tokens_BT, state)
-        return self._context.gate.rearrangement(logits), state
+        return self._context.gate.rearrangement.for_all_examples()(logits), state
 
     def after_load(self, teacher: str, step: int) -> None:
         if (last := self._verdicts.pop(teacher, None)) is None:

@@ -41,7 +41,7 @@ from p2pcodistill.core.models.logit_transforms import (
     origin_of,
     trace_transform,
 )
-from p2pcodistill.core.models.rearrangement import Rearrangement
+from p2pcodistill.core.models.rearrangement import Rearrangement, argument_mover
 from p2pcodistill.core.models.subclasses import strip_metadata
 
 _NUM_CALLS = 4
@@ -271,7 +271,7 @@ class PostprocessingTracker:
         layout: Rearrangement,
     ) -> BatchPostprocessing:
         starts = {edge: (call, tensor) for call in calls for tensor, edge, _ in call.tensors}
-        if (route := trace_transform(logits, starts.__contains__)) is None:
+        if (route := trace_transform(logits, starts.__contains__, argument_mover(logits))) is None:
             return hidden
         if not (route.steps or route.is_shifted or route.lacks_factor):
             return replace(hidden, sight=TraceState.UNCHANGED)

@@ -24,7 +24,7 @@ from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES
 from p2pcodistill.core.models.batch import Batch, CachedBatch
 from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
-from p2pcodistill.core.models.forward import Forward, State, own_containers, tensor_in
+from p2pcodistill.core.models.forward import Forward, State, own_containers, part_of_shape
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.validation.predictions import CachedPredictions
@@ -78,8 +78,8 @@ class CachedValidationBatches:
 
     def _as_in_loop(self, logits: Any, batch: CachedBatch) -> Any:
         """With the loop's change."""
-        if self._gate.outputs.kind == "none" and (part := tensor_in(logits, batch.logits_shape)) is not None:
-            logits = part
+        if self._gate.outputs.kind == "none":
+            logits = part_of_shape(logits, batch.logits_shape)
         if not isinstance(logits, Tensor):
             return logits
         logits = self._gate.rearrangement.to_shape(logits, batch.logits_shape)

@@ -43,7 +43,10 @@ class Recording(TeacherLoss):
 
     def distil(self, batch: Batch, predictions: Sequence[Tensor], weights: Sequence[Any]) -> Tensor:
         self.batches.append(batch)
-        return self.scale * (batch.logits - predictions[0]).abs().sum()
+        return (
+            self.scale
+            * ((batch.logits - predictions[0]) * (1 if batch.mask is None else batch.mask)).abs().sum()
+        )
 
 
 def psi(student: nn.Module, teachers: Sequence[tuple[float, nn.Module]], scale: float = 1.0) -> float:

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
-from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill import CodistillationConfig, Codistiller, Strategy
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models.rearrangement import rearrangements_of
 from p2pcodistill.core.strategies.base import Batch
@@ -50,7 +50,7 @@ class Tagger(nn.Module):
     def __init__(self, seed: int, *, transposes: bool = False) -> None:
         super().__init__()
         torch.manual_seed(seed)
-        self.embedding, self.dropout, self.head = nn.Embedding(50, 16), nn.Dropout(0.1), nn.Linear(16, 4)
+        self.embedding, self.dropout, self.head = nn.Embedding(50, 16), nn.Dropout(0.2), nn.Linear(16, 4)
         self.transposes = transposes
         self.half().float()  # as a teacher travels
 
@@ -154,9 +154,9 @@ def test_the_weights_are_fitted_as_without_it(
 
 
 @pytest.mark.usefixtures("any_confidence")
-def test_a_temperature_and_a_prior_are_followed_through_it() -> None:
+def test_temperatures_and_a_prior_are_followed_through_it() -> None:
     def loop(out: Tensor) -> Tensor:
-        return 0.7 * (out + torch.arange(4) / 4).transpose(0, 1).flatten(0, 1)
+        return 0.7 * (out * torch.linspace(0.8, 1.2, 4) + torch.arange(4) / 4).transpose(0, 1).flatten(0, 1)
 
     site = Sequences(loop, lambda targets: targets.T.flatten()).train(40)
     site.loss(*(batch := site.draw(64)))
@@ -193,31 +193,59 @@ def test_a_rearrangement_that_the_graph_hides_stops_with_a_forward_that_works(na
     assert term.item() == psi(logits, loop(teacher(tokens)), axis)
 
 
-def test_a_hidden_transposition_of_equal_axes_stops_within_the_first_updates() -> None:
-    exchange, student = MemoryBoard().exchange("b", ["a"]), Tagger(0)
-    codistiller = Codistiller(
-        student, CodistillationConfig(), exchange=exchange, teachers=[{"a": 1.0}], outputs="classes"
-    )
+@pytest.mark.parametrize(
+    "hide",
+    [
+        lambda out: out.detach().requires_grad_().flatten(0, 1),
+        lambda out: out.div_(2),
+        lambda out: out.index_fill_(2, torch.tensor(0), -1e4),
+    ],
+    ids=["as in compiled code", "divided in place", "masked in place"],
+)
+def test_a_hidden_transposition_of_equal_axes_stops_within_the_first_updates(hide: Change) -> None:
+    codistiller = before_any_teacher(student := Tagger(0))
     with pytest.raises(ConfigError, match=re.escape("(model(inputs).transpose(0, 1), None)")):
         for size in range(5, 15):
-            hidden = student(tokens := tokens_of(size, size)).transpose(0, 1).detach().requires_grad_()
-            codistiller.loss(hidden.flatten(0, 1), tokens)
+            codistiller.loss(hide(student(tokens := tokens_of(size, size)).transpose(0, 1)), tokens)
             codistiller.step()
 
 
-def test_constant_logits_teach_nothing_until_the_values_decide_and_not_for_ever() -> None:
+def before_any_teacher(student: nn.Module) -> Codistiller:
+    exchange = MemoryBoard().exchange("b", ["a"])
+    return Codistiller(
+        student, CodistillationConfig(), exchange=exchange, teachers=[{"a": 1.0}], outputs="classes"
+    )
+
+
+def test_the_values_of_the_logits_play_no_part() -> None:
     student, teacher, tokens = Tagger(0), Tagger(1).eval(), tokens_of(5, 5)
-    trained = copy.deepcopy(student.state_dict())
     nn.init.zeros_(student.head.weight)
-    codistiller, stuck = taught(student, teacher), taught(student, teacher)
-    codistiller.loss(student(tokens).transpose(0, 1), tokens).backward()
-    assert student.head.weight.grad.abs().max() < 1e-6
-    with pytest.raises(ConfigError, match=r"forward=lambda.*transpose"):
-        for _ in range(100):
-            stuck.loss(student(tokens).transpose(0, 1), tokens)
-    student.load_state_dict(trained)
-    term = codistiller.loss(logits := student(tokens).transpose(0, 1), tokens)
+    term = taught(student, teacher).loss(logits := student(tokens).transpose(0, 1), tokens)
     assert term.item() == psi(logits, teacher(tokens).transpose(0, 1))
+
+
+@pytest.mark.parametrize("transposes", [False, True])
+@pytest.mark.parametrize("name", ["transpose", "none"])
+def test_a_student_that_cannot_run_twice_shows_it_in_its_next_pass(name: str, transposes: bool) -> None:
+    loop, student, teacher = LOOPS[name][0], Tagger(0, transposes=transposes), Tagger(1).eval()
+    student.embedding.max_norm = 100.0
+    early, codistiller = before_any_teacher(student), taught(student, teacher, outputs="classes")
+    for size in range(5, 15):
+        early.loss(logits := loop(student(tokens := tokens_of(size, size))), tokens)
+        early.step()
+        term = codistiller.loss(logits, tokens)
+        is_open = size == 5 and (transposes or name == "transpose")
+        assert term.item() == psi(logits, logits if is_open else loop(teacher(tokens)))
+    assert not student._forward_hooks
+
+
+def test_a_slice_of_the_batch_does_not_cut_further_inputs() -> None:
+    student, teacher = Tagger(0).eval(), Tagger(1).eval()
+    codistiller = taught(
+        student, teacher, outputs="classes", strategies=[further := Further(tokens_of(9, 5))]
+    )
+    codistiller.loss(student(tokens := tokens_of(4, 5))[:2], tokens)
+    assert further.term.item() == psi(student(further.inputs), teacher(further.inputs))
 
 
 # --- dictionaries ----------------------------------------------------------------------------------------------------------
@@ -274,6 +302,20 @@ def test_without_outputs_the_criterion_gets_the_part_that_the_loop_passes() -> N
     assert has_averaged(PACKS["tuple"], lambda net: net(ROWS)[1], criterion=functional.mse_loss)
 
 
+def test_without_outputs_a_criterion_needs_a_forward_if_several_parts_fit() -> None:
+    with pytest.raises(ConfigError, match=r"2 tensors.*forward="):
+        has_averaged(lambda out: (-out, out), lambda net: net(ROWS)[1], criterion=functional.mse_loss)
+
+
+def test_without_outputs_the_targets_count_as_tokens() -> None:
+    student = Returning(lambda out: {"loss": out.sum(), "rows": out})
+    codistiller = taught(student, settings=AVERAGES, outputs="none", strategies=[Strategy()])
+    before = codistiller.num_tokens
+    codistiller.loss(student(ROWS), ROWS, torch.zeros(6, dtype=torch.int64))
+    codistiller.step()
+    assert codistiller.num_tokens - before == 6
+
+
 def test_without_outputs_a_mean_whose_outputs_are_not_finite_is_refused() -> None:
     def pack(out: Tensor) -> Any:
         return (out, {"late": out[0] * (1.0 if torch.is_grad_enabled() else torch.nan)})
@@ -298,7 +340,7 @@ def has_averaged(pack: Callable[[Tensor], Any], logits_of: Callable[[Any], Any],
 
 def rank_main(rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
-    loop, teacher = LOOPS["transpose and flatten"][0], Tagger(0).eval()
+    loop, teacher = LOOPS["transpose and flatten"][0], Tagger(1).eval()
     batch = {"tokens": tokens_of(5, 5 + rank)}  # only the first rank's axes are equally long
     for wrap in (
         nn.parallel.DistributedDataParallel,

@@ -16,7 +16,7 @@ from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.batch_checks import GatedPrediction, mask_invalid_teachers
 from p2pcodistill.core.losses.head_logits import gather_like, graph_output, materialize
 from p2pcodistill.core.losses.masks import without_padding, zero_outside
-from p2pcodistill.core.models.forward import State, all_tensors, tensor_in
+from p2pcodistill.core.models.forward import State, all_tensors, part_of_shape
 from p2pcodistill.core.models.subclasses import strip_metadata
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss
 from p2pcodistill.core.strategies.distillation.layout import LoopLayout
@@ -66,10 +66,8 @@ class Comparison:
     def _one_tensor(self, outputs: Any, logits: Tensor) -> Any:
         """Outputs that are not distilled may be anything. The gate needs the part that its criterion takes, or else only
         a tensor that is finite if they are."""
-        if (part := tensor_in(outputs, logits.shape)) is not None:
-            return part
         if self._gate.criterion is not None or not isinstance(logits, Tensor):
-            return outputs
+            return part_of_shape(outputs, logits.shape)
         tops = [
             full_tensor(each).max().float().to(logits.device) for each in all_tensors(outputs) if each.numel()
         ]
@@ -94,12 +92,11 @@ class Comparison:
         if mask is None and self._skips_padding:
             mask = without_padding(self._gate.outputs, batch.logits, strip_metadata(batch.targets))
         if self._custom_loss is not None:
-            inferred = mask if batch.mask is None else None  # a given mask has been applied already
-            logits, *theirs = (
-                zero_outside(inferred, materialize(each))
-                for each in (batch.logits, *(teacher.logits for teacher in teachers))
+            whole = Batch(materialize(batch.logits), batch.inputs, batch.targets, mask)
+            return (
+                self._custom_loss.distil(whole, [materialize(each.logits) for each in teachers], weights)
+                * has_any
             )
-            return self._custom_loss.distil(Batch(logits, *batch[1:3], mask), theirs, weights) * has_any
         tops = [each.tops for each in teachers if each.tops is not None]
         have_tops = len(tops) == len(teachers)
         psi = self._gate.outputs.distillation_loss(

@@ -84,7 +84,7 @@ class FurtherInputs:
         """The script's `forward`, and what the loop does to the outputs of any batch, such as a temperature."""
         gate, (logits, state) = self._context.gate, self._context.forward(model, inputs, state)
         if isinstance(logits, Tensor):
-            logits = gate.like_loop(gate.rearrangement(full_tensor(logits)))
+            logits = gate.like_loop(gate.rearrangement.for_all_examples()(full_tensor(logits)))
         return logits, state
 
     def psi(

@@ -2,33 +2,30 @@
 `.transpose(0, 1)`, so that the teachers' outputs get the same.
 
 It is the tail of the student's autograd graph that begins at the shape of the teacher's outputs (`models.rearrangement`).
-If two axes are equally long, several tails may begin there, since the model may have transposed them itself. The values
-then decide, once: the student runs again as a teacher would, and the right tail reproduces its logits. A sharded student
-cannot run between its two passes, so the teacher's outputs stand in for it.
+If two axes are equally long, several tails may begin there, since the model may have transposed them itself. The graph of
+the model alone then shows which permutations are its own. For that, the student runs once more. A student that cannot
+run between its two passes, such as a sharded one, gets a hook for its next pass instead.
+
+`checks.same_batch` stops the run if the values show a transposition that this module has missed.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Hashable, Sequence
+import weakref
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
-from p2pcodistill.core.losses.head_logits import gather_logits
-from p2pcodistill.core.losses.masks import are_masked
-from p2pcodistill.core.losses.patterns import pattern_of
 from p2pcodistill.core.models.compilation import compiler_stance
 from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
-from p2pcodistill.core.models.forward import forward_stateless, own_containers
-from p2pcodistill.core.models.rearrangement import Rearrangement, rearrangements_of
+from p2pcodistill.core.models.forward import all_tensors, forward_stateless, own_containers
+from p2pcodistill.core.models.hooks import add_forward_hook
+from p2pcodistill.core.models.rearrangement import Permute, Rearrangement, rearrangements_of
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.errors import ConfigError
-
-_MIN_LEAD = 0.2
-"""The right tail has to correlate this much better with the logits than any other, or by twice its own distance from 1."""
-_MAX_UNDECIDED = 50
-"""So many predictions may decide nothing, as with a last layer that begins with zeros."""
 
 
 class LoopLayout:
@@ -36,12 +33,16 @@ class LoopLayout:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._num_permutations: dict[Hashable, int] = {}  # how many of those in a graph are the loop's
-        self._num_undecided = 0
+        self._num_permutations: dict[
+            Hashable, int
+        ] = {}  # by kind of graph: how many of its permutations are the loop's
+        self._hook: tuple[RemovableHandle, weakref.ref[Tensor]] | None = (
+            None  # with the logits of the batch that set it
+        )
 
     def find(self, theirs: Tensor, batch: Batch, *, is_cut: bool) -> Rearrangement | None:
         """That for a teacher's outputs on the `batch`, or on its first examples if it `is_cut`. It changes nothing if no
-        tail fits, and is None while the values decide nothing. Raises ConfigError if that goes on."""
+        tail fits, and is None if only the student's next pass can show it."""
         tails = [*rearrangements_of(batch.logits)]
         fitting = {
             len(tail.permutations): tail  # the shortest, since further reshapes would change nothing
@@ -50,62 +51,77 @@ class LoopLayout:
         }
         if not fitting:
             return Rearrangement()
-        key = tails[-1].permutations, tuple(length == 1 for length in theirs.shape)
-        found = fitting.get(min(fitting) if len(fitting) == 1 else self._num_permutations.get(key, -1))
-        if found is None:
-            found = self._decide([fitting[count] for count in sorted(fitting)], theirs, batch)
-        if found is not None:
-            self._num_permutations[key], self._context.gate.rearrangement = len(found.permutations), found
+        permutations = tails[-1].permutations
+        kind = permutations, theirs.ndim
+        if len(fitting) == 1:
+            return self._settle(kind, fitting, min(fitting))
+        if kind in self._num_permutations:
+            return self._settle(kind, fitting, self._num_permutations[kind])
+        if (outputs := self._run_student(batch)) is not None:
+            return self._settle(kind, fitting, _count_of_loop(permutations, outputs))
+        if self._hook is None and self._can_hook:
+            self._hook_next_pass(kind, fitting, permutations, batch.logits)
+        if self._hook is not None and self._hook[1]() is batch.logits:
+            return None
+        self._remove_hook()  # it has not been called, as in compiled code
+        return self._settle(kind, fitting, min(fitting))
+
+    def _settle(self, kind: Hashable, fitting: Mapping[int, Rearrangement], count: int) -> Rearrangement:
+        found = self._context.gate.rearrangement = fitting.get(count, fitting[min(fitting)])
+        self._num_permutations[kind] = len(found.permutations)
         return found
 
-    def _decide(self, tails: Sequence[Rearrangement], theirs: Tensor, batch: Batch) -> Rearrangement | None:
-        if (found := _best_match(tails, self._student_outputs(batch, theirs), batch.logits)) is not None:
-            return found
-        if self._context.forward is not forward_stateless and not tails[0].permutations:
-            return tails[0]  # the script's own `forward` has to return the logits as the loop has them
-        self._num_undecided += 1
-        if self._num_undecided < _MAX_UNDECIDED:
-            return None
-        raise ConfigError(
-            f"the logits of the shape {tuple(batch.logits.shape)} have been transposed, and it is not clear whether by the "
-            "model or by the loop: give p2pcodistill.join a forward= that returns them as loss gets them, such as "
-            f"{forward_with('.transpose(0, 1)')}"
-        )
-
-    def _student_outputs(self, batch: Batch, otherwise: Tensor) -> Tensor:
-        """In eval mode, where an unsharded model makes no collective."""
-        context = self._context
+    def _run_student(self, batch: Batch) -> Tensor | None:
+        """What `forward` returns for the student, with its graph. In eval mode, an unsharded model makes no collective."""
+        context, outputs = self._context, None
         if context.teachers.student.can_run_before_backward:
             with (
                 contextlib.suppress(Exception),  # the script's `forward` need only work on teachers
                 same_random_numbers(context.teachers.device),
                 compiler_stance("force_eager"),
                 isolated_eval(context.model, keeps_hooks=False),
+                torch.enable_grad(),
             ):
                 outputs, _ = context.forward(context.model, own_containers(batch.inputs), None)
-                own: Tensor = gather_logits(outputs, keeps_head=False)
-                return own if own.shape[1:] == otherwise.shape[1:] else otherwise
-        return otherwise
+        return outputs if isinstance(outputs, Tensor) else None
+
+    @property
+    def _can_hook(self) -> bool:
+        """A hook would not see what the script's own `forward` does to the outputs, and TorchScript takes none."""
+        context = self._context
+        return context.forward is forward_stateless and not isinstance(context.model, torch.jit.ScriptModule)
+
+    def _hook_next_pass(
+        self,
+        kind: Hashable,
+        fitting: Mapping[int, Rearrangement],
+        permutations: Sequence[Permute],
+        logits: Tensor,
+    ) -> None:
+        num_axes = len(fitting[min(fitting)].start)
+
+        def hook(_model: nn.Module, _inputs: Any, returned: Any) -> None:
+            if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+                return
+            parts = returned.get("logits", returned) if isinstance(returned, Mapping) else returned
+            if outputs := [each for each in all_tensors(parts) if each.ndim == num_axes]:
+                self._remove_hook()
+                self._settle(kind, fitting, _count_of_loop(permutations, outputs[0]))
+
+        self._hook = add_forward_hook(self._context.model, hook), weakref.ref(logits)
+
+    def _remove_hook(self) -> None:
+        if self._hook is not None:
+            self._hook[0].remove()
+        self._hook = None
 
 
-@torch.no_grad()
-def _best_match(tails: Sequence[Rearrangement], outputs: Tensor, logits: Tensor) -> Rearrangement | None:
-    """The tail that turns the `outputs` into something like the `logits`, if one clearly does so best."""
-    results = [tail(outputs).to(logits.device) for tail in tails]
-    is_masked = are_masked(logits)
-    given = pattern_of(logits.masked_fill(is_masked, 0.0))
-    scores = [
-        float((given * pattern_of(each.masked_fill(is_masked, 0.0))).sum().abs().nan_to_num())
-        if each.shape == logits.shape
-        else 0.0
-        for each in results
-    ]
-    best = scores.index(max(scores))
-    rivals = [
-        score for score, each in zip(scores, results, strict=True) if not torch.equal(each, results[best])
-    ]
-    lead = scores[best] - max(rivals, default=0.0)
-    return tails[best] if lead > min(_MIN_LEAD, 2 * (1 - scores[best])) else None
+def _count_of_loop(permutations: Sequence[Permute], outputs: Tensor) -> int:
+    """How many of the `permutations` behind the logits follow the model's `outputs`. Compiled code may have hidden the
+    first ones of the model."""
+    *_, of_model = (tail.permutations for tail in rearrangements_of(outputs))
+    shown = (of_model[start:] for start in range(len(of_model) + 1))
+    return len(permutations) - next(len(own) for own in shown if own == tuple(permutations[: len(own)]))
 
 
 def suggested_forward(theirs: torch.Size, own: torch.Size) -> str:
