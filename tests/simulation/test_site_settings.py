@@ -111,6 +111,7 @@ def test_a_shipped_file_averages_unless_a_flag_chooses_a_global_model(
             "own.toml: unknown key 'codistillation.wieght'",
         ),
         ("codistillation = 1", "own.toml train.py", "own.toml: codistillation"),
+        ('topology = "rign"', "own.toml train.py", "did you mean 'ring'"),
         ("group = 1", "own.toml train.py", "own.toml: group"),
         ("[privacy]\nepsilon = 1", "own.toml train.py", "cannot train with [privacy]"),
         ('name = "a"\npeers = [{ name = "a" }]', "own.toml train.py", "own.toml: the peer 'a'"),

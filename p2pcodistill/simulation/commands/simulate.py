@@ -223,7 +223,8 @@ def _simulate(options: argparse.Namespace) -> int:
     table = None
     if site_file is not None or _given(options, "script", "module"):
         table = _scenario_of_script(options, _settings(site_file, options))
-        path = Path(_program_of(table["group"]).name)  # as if the scenario were in the working folder
+        # As if the scenario were in the working folder.
+        path = Path((site_file or _program_of(table["group"])).name)
     elif path.suffix in (".ipynb", ".sh") or any(each.endswith(".py") for each in options.arguments or ()):
         raise ConfigError(
             f"simulate starts a Python file itself: name that in place of {path.name!r}, as in simulate train.py --ranks 2"
@@ -301,7 +302,7 @@ def _take_site_file(options: argparse.Namespace) -> Path | None:
     num_passed = len(options.words) - options.words.index("--") - 1 if "--" in options.words else 0
     own = words[: max(0, len(words) - num_passed)][:2]
     has_flag = bool(_given(options, "script", "module"))
-    file = next((word for word in own if word.endswith(".toml")), None)
+    file = next((word for word in own if word.lower().endswith(".toml")), None)
     if file is not None:
         words.remove(file)
         own.remove(file)

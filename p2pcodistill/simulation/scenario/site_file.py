@@ -36,7 +36,7 @@ class SiteSettings(NamedTuple):
 
 def is_site_file(path: Path) -> bool:
     """Whether `path` is a file for `node`, and no scenario. Raises ConfigError if it cannot be read."""
-    if path.suffix != ".toml" or not path.is_file():
+    if path.suffix.lower() != ".toml" or not path.is_file():
         return False
     table = load_toml(path)
     group = table.get("group")
@@ -62,7 +62,9 @@ def read_site_settings(file: Path, program: Mapping[str, str], assignments: Sequ
     settings["group"] = _group_of(config, Path() if program else file.parent, file.parent)
     if isinstance(settings.get("topology"), str):
         settings["topology"] = located(settings["topology"], file.parent)
-    if len(names := _names(config, file) if "name" in table else config.members) > 1:
+    # A file that all sites share leaves the name to a flag of `node`.
+    names = config.members if config.members and "name" not in table else _names(config, file)
+    if len(names) > 1:
         settings["sites"] = [{"name": name} for name in names]
     if not config.training.model_fields_set.isdisjoint(("seed", "order_seed")):
         settings["seeds"] = [Place.seed_of(config.training)]
@@ -76,7 +78,7 @@ def read_site_settings(file: Path, program: Mapping[str, str], assignments: Sequ
         notes.append(
             f"the simulation leaves out {', '.join(left_out)}, which cannot hold for all of its sites"
         )
-    if any(each.max_upload_mbit for each in (config, *config.peers)):
+    if config.max_upload_mbit or any(peer.max_upload_mbit for peer in config.peers):
         notes.append("the simulation leaves out max_upload_mbit: to limit its links, pass --bandwidth-mbit")
     return SiteSettings(settings, [f"{file}: {note}" for note in notes if note])
 
