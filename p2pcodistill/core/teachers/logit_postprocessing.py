@@ -29,6 +29,7 @@ from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.compilation import compiler_stance
 from p2pcodistill.core.models.copying import same_random_numbers
 from p2pcodistill.core.models.forward import Forward, forward_stateless, own_containers
+from p2pcodistill.core.models.hooks import add_attribute, add_forward_hook, remove_attribute
 from p2pcodistill.core.models.logit_transforms import (
     COMPILED,
     Edge,
@@ -161,17 +162,13 @@ def _trained_in(output: Any) -> list[Tensor]:
 
 
 class _Hook:
-    """Keeps the model's last outputs. In a copy of the model, it does nothing."""
+    """Keeps the model's last outputs."""
 
     def __init__(self) -> None:
         self.gives_copies = False
         """For a loop that changes them in place."""
         self._calls: collections.deque[_Call] = collections.deque(maxlen=_NUM_CALLS)
         self._compiled: tuple[Any, Any] | None = None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """A function of three arguments that does nothing, and lets a saved model load without this package."""
-        return getattr, (contextlib.nullcontext(), "__exit__")
 
     def __call__(self, model: nn.Module, inputs: Any, output: Any) -> Any:
         if not torch.is_grad_enabled():
@@ -215,7 +212,7 @@ class PostprocessingTracker:
         self._handle: RemovableHandle | None = None
         self._settled: dict[tuple[str, ...], TraceState] = {}  # by the last operations, where no hook helps
         self._has_followed = self._has_answered = False
-        self._has_given_up = self._has_set_forward = False
+        self._has_given_up = False
 
     def follow(
         self, logits: Any, inputs: Any, outputs: OutputSpec, layout: Rearrangement
@@ -249,7 +246,7 @@ class PostprocessingTracker:
             return True
         if not calls and operations[-1] == COMPILED and self._handle and "forward" not in vars(self._model):
             # Code into which the model's call has been compiled takes no notice of a late hook, but of this.
-            vars(self._model)["forward"], self._has_set_forward = self._model.forward, True
+            add_attribute(self._model, "forward", self._model.forward)
             return True
         if not self._hook.gives_copies and any(call.is_overwritten for call in calls):
             self._hook.gives_copies = True
@@ -259,7 +256,7 @@ class PostprocessingTracker:
     def _sets_hook(self) -> bool:
         if self._handle is not None or isinstance(self._model, torch.jit.ScriptModule):  # which takes none
             return False
-        self._handle = self._model.register_forward_hook(self._hook)
+        self._handle = add_forward_hook(self._model, self._hook)
         return True
 
     def _trace(
@@ -347,7 +344,6 @@ class PostprocessingTracker:
         """Take the hook from the model. Another batch may bring it back."""
         if self._handle is not None:
             self._handle.remove()
-        if self._has_set_forward:
-            vars(self._model).pop("forward", None)
-        self._handle, self._has_set_forward = None, False
+        remove_attribute(self._model, "forward")
+        self._handle = None
         self._hook.take()

@@ -351,6 +351,7 @@ def test_the_hook_does_nothing_in_copies_and_ends_with_the_run() -> None:
     torch.save(site.student, saved := io.BytesIO())
     assert b"p2pcodistill" not in saved.getvalue()
     copied = copy.deepcopy(site.student)
+    assert site.student._forward_hooks and not copied._forward_hooks
     assert torch.equal(copied(torch.ones(2, 4)), site.student(torch.ones(2, 4)))
     assert torch.equal(
         torch.compile(copied, backend="eager", fullgraph=True)(torch.ones(4)), copied(torch.ones(4))
