@@ -36,7 +36,7 @@ from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_and_strip_metadata
 from p2pcodistill.core.observer.observer import UpdateObserver
-from p2pcodistill.core.strategies.base import Context, Strategy, TeachingStrategy
+from p2pcodistill.core.strategies.base import Context, Strategy, TeachingStrategy, require_members
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
@@ -45,8 +45,6 @@ from p2pcodistill.core.teachers.staleness import StalenessLimits
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.validation.validator import Validate, Validator, check_validate
 from p2pcodistill.errors import ConfigError
-
-_NUM_LISTED = 12
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +57,7 @@ class CodistillerOptions:
     """A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its positive
     weight. There is a single table if the graph never changes, and none without teachers."""
     members: Sequence[str] = ()
-    """The sites that `teacher_models` may name besides the teachers. Their models are not used."""
+    """The sites that a script may name besides the teachers."""
     num_students: int = 1
     """The neighbours that learn from this student. If there are none, it publishes nothing."""
     clock: Callable[[], float] = time.monotonic
@@ -91,6 +89,11 @@ class CodistillerOptions:
     write: Write | None = None
     strategies: Sequence[Strategy] = ()
     optimizer: GivenOptimizers | None = None
+
+    @property
+    def all_members(self) -> list[str]:
+        """The `members` and the `teachers`."""
+        return [*dict.fromkeys(itertools.chain(self.members, *self.teachers))]
 
 
 class CodistillerComponents:
@@ -226,6 +229,7 @@ class CodistillerComponents:
             exchange=given.exchange,
             observer=self.observer,
             teaching=self.teaching,
+            members=None if given.exchange is None else given.all_members,
         )
         context = self.collaboration.setup(alone, self.strategies)
         return replace(context, judge=judge_of(context.teachers, context.gate))
@@ -267,10 +271,4 @@ def _check_teacher_models(given: CodistillerOptions, *, has_predictions: bool) -
             "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
             "as models may differ anyway"
         )
-    members = [*dict.fromkeys(itertools.chain(given.members, *given.teachers))]
-    for name in given.teacher_models:
-        if name not in members:
-            listed = ", ".join(map(repr, members[:_NUM_LISTED])) + ", ..." * (len(members) > _NUM_LISTED)
-            raise ConfigError(
-                f"teacher_models= names {name!r}, which is no member of this run: use the sites' names ({listed})"
-            )
+    require_members(given.teacher_models, given.all_members, "teacher_models")

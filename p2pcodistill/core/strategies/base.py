@@ -18,7 +18,7 @@ updates.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
@@ -46,11 +46,13 @@ from p2pcodistill.core.teachers.staleness import StalenessLimits
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.validation.fit import TeacherWeightFit
 from p2pcodistill.core.validation.validator import Validator
+from p2pcodistill.errors import ConfigError
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import Exchange
     from p2pcodistill.core.strategies.distillation.further_inputs import FurtherInputs
 
+_NUM_LISTED = 12
 
 Evaluate: TypeAlias = Callable[[], float]
 """Returns the student's loss on validation data as it is then; the value on rank 0 counts."""
@@ -61,6 +63,16 @@ Teachers: TypeAlias = Collection[str] | Mapping[str, float]
 def unmeasured() -> float:
     """The `Evaluate` of a site without validation data."""
     return math.nan
+
+
+def require_members(names: Iterable[str], members: Sequence[str], argument: str) -> None:
+    """Raise ConfigError unless all `names` in this `argument` of the script's are `members`."""
+    for name in names:
+        if name not in members:
+            listed = ", ".join(map(repr, members[:_NUM_LISTED])) + ", ..." * (len(members) > _NUM_LISTED)
+            raise ConfigError(
+                f"{argument}= names {name!r}, which is no member of this run: use the sites' names ({listed})"
+            )
 
 
 class StrategyLink(Protocol):
@@ -178,6 +190,8 @@ class Context:
     """Knows the updates and the script's writes. A strategy changes the weights within its `writing`."""
     teaching: TeachingStrategy
     """The strategy that runs the teachers on the training batches."""
+    members: Sequence[str] | None
+    """The sites that a script may name; None without a node, where any name passes."""
     fit: TeacherWeightFit | None = None
     """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
     write: Write | None = None
@@ -233,7 +247,7 @@ class Context:
             A scalar, which is 0 without any teacher, as in the local-only baseline and with a global model.
 
         Raises:
-            ConfigError: The site has `shared=` or `outputs="none"`, or `teachers` is not valid.
+            ConfigError: The site has `shared=` or `outputs="none"`, or `teachers` names a site that is no member.
         """
         further_inputs = self.teaching.further_inputs
         loss = None if further_inputs is None else further_inputs.loss(inputs, teachers, mask)

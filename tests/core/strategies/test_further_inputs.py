@@ -63,12 +63,12 @@ def site_with(*strategies: Strategy, **options: Any) -> Site:
     [
         (None, 0.5, (0.5, 0.5)),
         (["b"], 1.0, (0, 1)),
-        ({"a", "b", "not loaded"}, 1.0, (0.5, 0.5)),
+        ({"a", "b", "no neighbour"}, 1.0, (0.5, 0.5)),
         ({"a": 3.0, "b": 1.0}, 4.0, (0.75, 0.25)),
     ],
 )
 def test_the_term_is_the_papers_on_the_further_inputs(teachers: Any, weight: float, shares: Any) -> None:
-    site = site_with(further := Further(teachers=teachers), weight=0.5).train(12)
+    site = site_with(further := Further(teachers=teachers), weight=0.5, members=["no neighbour"]).train(12)
     expected = weight * psi(site.student, [*zip(shares, (model(3), model(2)), strict=True)])
     assert further.term.item() == pytest.approx(expected, rel=1e-5)
     further.term.backward()
@@ -137,6 +137,7 @@ def test_it_is_zero_without_teachers_and_fails_at_the_first_batch() -> None:
     ("call", "message"),
     [
         (lambda: site_with(Further(teachers="a")).train(1), r"teachers=\['a'\]"),
+        (lambda: site_with(Further(teachers=["typo"])).train(1), "'typo', which is no member"),
         (lambda: site_with(Further(teachers={"a": -1.0})).train(1), "at least 0"),
         (
             lambda: taught(

@@ -21,7 +21,7 @@ from p2pcodistill.core.models.copying import same_random_numbers
 from p2pcodistill.core.models.forward import Forward, State, own_containers
 from p2pcodistill.core.models.sharding import replicated_by_ddp, sharded_root, with_own_backward
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between
-from p2pcodistill.core.strategies.base import Batch, Context, Teachers
+from p2pcodistill.core.strategies.base import Batch, Context, Teachers, require_members
 from p2pcodistill.core.strategies.distillation.comparison import Comparison
 from p2pcodistill.core.strategies.distillation.selection import TeacherSelection, TeacherWeights
 from p2pcodistill.errors import ConfigError
@@ -68,6 +68,8 @@ class FurtherInputs:
         if isinstance(teachers, str):
             raise ConfigError(f"teachers= takes a list of names: write teachers=[{teachers!r}]")
         context = self._context
+        if context.members is not None:
+            require_members(teachers, context.members, "teachers")
         usable = context.teachers.versions.keys() - context.limits.expired
         if not isinstance(teachers, Mapping):
             names = sorted(usable.intersection(teachers))
