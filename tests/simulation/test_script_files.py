@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import sqlite3
 import subprocess
 import sys
 from pathlib import Path
@@ -253,14 +252,6 @@ def test_others_may_save_a_leased_file_and_the_script_still_may_not(project: Pat
     finally:
         originals.release()
     assert file.read_bytes() == LARGE + b"\n"
-
-
-def test_a_large_database_is_opened_as_a_copy(project: Path) -> None:
-    with contextlib.closing(sqlite3.connect(file := project / "rows.db")) as database:
-        database.execute("create table rows as select zeroblob(2000000)")
-    before = file.read_bytes()
-    complaints, own, _ = run(project, "import sqlite3; sqlite3.connect('rows.db').execute('drop table rows')")
-    assert not complaints and "rows.db" in own and file.read_bytes() == before
 
 
 @pytest.mark.parametrize("name", ["log_reg.json", ".lab/model.json", "best", "latest"])

@@ -45,7 +45,7 @@ _OUTPUT_PATH = re.compile(
     re.MULTILINE | re.IGNORECASE,
 )
 """An absolute path after `--out`, `save_dir =` or `torch.save(model,`, and the like."""
-_HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|pyc?)")
+_HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|pyc?)|.*-(wal|shm)")
 
 
 class MirrorSettings(NamedTuple):

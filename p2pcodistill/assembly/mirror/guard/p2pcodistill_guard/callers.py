@@ -9,12 +9,14 @@ import traceback
 _CACHING = re.compile(
     r"(torch\.(hub|_inductor|_dynamo|utils\.cpp_extension)|triton|numba|torchvision\.datasets\.utils|sklearn\.datasets"
     r"|huggingface_hub\.(file_download|_snapshot_download)|datasets\.(load|builder)|joblib\.memory|filelock"
-    r"|transformers\.dynamic_module_utils|tiktoken|nltk\.downloader|pooch|wandb|mlflow|coverage)\b"
+    r"|transformers\.dynamic_module_utils|tiktoken|nltk\.downloader|pooch|wandb|mlflow|coverage"
+    r"|diskcache|requests_cache)\b"
 )
 _SAVING = re.compile(
-    r"(numpy|scipy|pandas|pyarrow|joblib|dill|torch|safetensors|fsspec"
+    r"(numpy|scipy|pandas|pyarrow|joblib|dill|torch|safetensors|fsspec|h5py|tables|sqlalchemy|peewee"
     r"|p2pcodistill|transformers|peft|accelerate|\w*lightning\w*|ignite)\b"
 )
+_TRACKING = re.compile(r"(aim|clearml|codecarbon|comet_ml|dvclive|neptune|optuna|sacred|swanlab|trackio)\b")
 
 
 def libraries() -> list[str]:
@@ -34,6 +36,11 @@ def libraries() -> list[str]:
 def is_caching() -> bool:
     """Whether a library is at work that is known to keep a cache, a lock or a log of its own."""
     return any(map(_CACHING.match, libraries()))
+
+
+def is_tracking() -> bool:
+    """Whether an experiment tracker is at work, other than those that `is_caching` knows."""
+    return any(map(_TRACKING.match, libraries()))
 
 
 def is_script() -> bool:

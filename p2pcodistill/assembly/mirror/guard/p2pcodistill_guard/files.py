@@ -25,6 +25,11 @@ _STATX = struct.Struct("=I76xqI164x")
 """`stx_mask` and `stx_btime`, from linux/stat.h."""
 
 
+def path_of(name: object) -> Path | None:
+    """None for a descriptor or a buffer."""
+    return Path(os.fsdecode(name)).absolute() if isinstance(name, str | bytes | os.PathLike) else None
+
+
 def content_of(path: Path) -> Literal["weights", "objects", "text", "other"]:
     """`objects` are pickles, archives and arrays, which may be a model, too. Raises OSError."""
     with path.open("rb") as file:

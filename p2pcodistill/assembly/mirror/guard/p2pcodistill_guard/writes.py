@@ -17,7 +17,8 @@ from .files import CACHES, MAX_COPIED_BYTES, content_of, has_changed, is_in_cach
 from .journal import LIBRARY
 from .run import Run, real
 
-Change: TypeAlias = Literal["replace", "update", "append", "move", "remove"]
+Change: TypeAlias = Literal["replace", "update", "transact", "append", "touch", "move", "remove"]
+"""To `transact` is to update a database, and to `touch` is to change a file's times, mode or owner."""
 
 
 class GuardPermissionError(PermissionError):
@@ -120,6 +121,8 @@ def _is_allowed(run: Run, path: Path, change: Change) -> bool:
         return False
     if run.is_new(file) and (run.is_shared(file) or (writer is None and _may_be_own(run, path, change))):
         return True
+    if change == "transact" and _is_open_database(run, file):
+        return True
     content = content_of(file)
     if writer == LIBRARY or is_in_cache(file, run.project):
         if content == "weights":
@@ -142,9 +145,20 @@ def _is_allowed(run: Run, path: Path, change: Change) -> bool:
         return change == "append" and is_log(file)
     if change == "append" or not file.stat().st_size:
         return True
-    if change == "update" and content == "other" and not is_of_a_run:
-        return True  # `numpy.memmap` opens data like this, even to read it
+    if (
+        content == "other"
+        and not is_of_a_run
+        and (change == "touch" or (change == "update" and run.is_shared(file)))
+    ):
+        return True
     return is_log(file) or callers.is_logging() or callers.is_caching()
+
+
+def _is_open_database(run: Run, file: Path) -> bool:
+    """Whether all runs may change this database, because it is no original: it is new, shared, a logger's or a cache."""
+    is_cache = is_in_cache(file, run.project) and "cache" in str(file).lower()
+    is_of_logger = file.name == "mlflow.db" or callers.is_tracking() or callers.is_logging()
+    return run.is_new(file) or run.is_shared(file) or is_cache or is_of_logger or callers.is_caching()
 
 
 def _may_be_own(run: Run, path: Path, change: Change) -> bool:
