@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.mirror.folders import own_folder
+from p2pcodistill.assembly.mirror.temporary import own_temporary_folder
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.site import LAUNCHER_VARIABLE, START_FILE_VARIABLE
 from p2pcodistill.core.files.private import make_folder
@@ -374,7 +375,10 @@ async def sites(
                 plan.run_folder,
                 stack.enter_context(_working_folder(plan, home, root)),
                 plan.command(plans.values()),
-                variables | {START_FILE_VARIABLE: str(start_file)},
+                variables
+                | stack.enter_context(own_temporary_folder())
+                | plan.environment
+                | {START_FILE_VARIABLE: str(start_file)},
                 stack.enter_context(template_for(plan, variables)),
                 federation._check,
             )

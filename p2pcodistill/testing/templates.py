@@ -33,11 +33,10 @@ def template_for(plan: Plan, environment: Mapping[str, str]) -> Iterator[Templat
         yield None
         return
     group = plan.table["group"]
-    imports = imports_of(Path(str(group["script"])) if "script" in group else None, environment)
-    imports.append("import torch.distributed.run")
-    if group.keys().isdisjoint(("script", "module")):
-        imports.append("import p2pcodistill.training.trainer.loop")
     variables = {**BRIEF_SPINNING, "OMP_NUM_THREADS": "1", **environment}
+    program = Path(str(group["script"])) if "script" in group else group.get("module")
+    also = ["torch.distributed.run", *([] if program else ["p2pcodistill.training.trainer.loop"])]
+    imports = imports_of(program, variables, also)
     variables = {name: value for name, value in variables.items() if name not in _OF_ONE_TEST}
     key = (*imports,), frozenset(variables.items())
     with _lock:

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -49,6 +50,9 @@ def misbehave(step: int) -> None:
     if "grows" in does and step == 0:
         globals()["ballast"] = b"x" * (200 << 20)
         (site.folder / "grown").touch()
+    if "caches" in does and step == 0:
+        Path(tempfile.gettempdir(), "shard").touch(exist_ok=False)
+        (site.folder / "temporary").write_text(tempfile.gettempdir())
     if "prints" in does:
         print("x" * 100_000)
 

@@ -1,5 +1,6 @@
 """Templates and their forks. `tests/test_forking.py` has the stand-ins."""
 
+import json
 import os
 import signal
 import socket
@@ -97,6 +98,44 @@ def test_forks_have_their_own_random_states_and_threads(with_torch: str, tmp_pat
     code += "print(torch.rand(1).item(), numpy.random.rand(), random.random(), torch.get_num_threads())"
     first, second = (run(with_torch, tmp_path, code, {"OMP_NUM_THREADS": each})[1].split() for each in "12")
     assert all(one != other for one, other in zip(first, second, strict=True)), first
+
+
+def test_forks_renew_the_unseeded_generators_of_imports_and_keep_the_seeded_ones(tmp_path: Path) -> None:
+    making = "import random, numpy.random as r; late = random.Random(); late.seed(1); "
+    making += (
+        "random.fresh = [random.Random(), r.RandomState(), r.default_rng(), r.default_rng().spawn(1)[0], r]; "
+    )
+    making += "random.fixed = [random.Random(0), late, r.RandomState(0), r.default_rng(1 << 127), r.default_rng([1, 2])]"
+    code = "import random; print(*(each.random() for each in random.fresh + random.fixed))"
+    with Template([making], os.environ) as template:
+        first, second = (run(template.folder, tmp_path, code)[1].split() for _ in range(2))
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False] * 5 + [True] * 5
+
+
+@pytest.mark.slow
+def test_a_fork_is_its_own_rank_to_lightning(tmp_path: Path) -> None:
+    code = "import sys; assert 'lightning' in sys.modules\n"
+    code += "from lightning.pytorch.utilities import rank_zero_only; rank_zero_only(print)('first', end='')"
+    template = forking.environment("transformers")[forking.VARIABLE]
+    assert [run(template, tmp_path, code, {"RANK": rank}) for rank in "01"] == [(0, "first"), (0, "")]
+
+
+@pytest.mark.parametrize(("num_gpus", "imported"), [(1, "csv"), (0, "csv netrc")])
+def test_an_import_that_poisons_cuda_is_left_to_the_forks(
+    tmp_path: Path, num_gpus: int, imported: str
+) -> None:
+    (tmp_path / "torch.py").write_text(f"""
+import os, types
+forked, get_num_threads = [], lambda: 1
+default_generator = types.SimpleNamespace(seed=int)
+_C = types.SimpleNamespace(_cuda_getDeviceCount=lambda: {num_gpus})
+cuda = types.SimpleNamespace(_is_in_bad_fork=lambda: bool(forked))
+cuda.is_available = lambda: os.register_at_fork(after_in_child=lambda: forked.append(True))
+""")
+    imports = ["import torch, csv", "import torch; torch.cuda.is_available()", "import netrc"]
+    with Template(imports, os.environ | {"PYTHONPATH": str(tmp_path)}) as template:
+        code = "import sys; print(*sorted(sys.modules.keys() & {'csv', 'netrc'}))"
+        assert run(template.folder, tmp_path, code, {"OMP_NUM_THREADS": "1"}) == (0, f"{imported}\n")
 
 
 @pytest.mark.parametrize("save", ["torch.save({}, path)", "safetensors.torch.save_file({}, path)"])
@@ -200,3 +239,40 @@ def test_a_template_has_the_leading_imports_of_libraries(
     for name, text in {"script.py": code, "model.py": "", "csv.py": ""}.items():
         (tmp_path / name).write_text(text)
     assert imports_of(tmp_path / "script.py", {})[:-3] == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        (
+            "os.environ['TORCH_LOGS'] = 'a'; os.environ.update({'KMP_X': 'b'}, MKL_X='c')",
+            {"TORCH_LOGS": "a", "KMP_X": "b", "MKL_X": "c"},
+        ),
+        (
+            "os.environ.setdefault('OMP_NUM_THREADS', '4'); os.environ.setdefault('KMP_X', 'b')",
+            {"KMP_X": "b"},
+        ),
+        ("from lab import model; os.environ['KMP_X'] = 'too late'", {"TORCH_LOGS": "local"}),
+        ("import torch.nn; os.environ['TORCH_LOGS'] = input()", {}),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = input(); print(os.environ.get('TORCH_LOGS'))", {}),
+        ("os.environ['OMP_NUM_THREADS'] = input()", None),
+        ("os.environ[input()] = '1'", None),
+        ("if input(): os.environ['TORCH_LOGS'] = 'a'", None),
+        ("if input(): import lab.settings", None),
+        ("os.environ['TORCHINDUCTOR_CACHE_DIR'] = 'cache'", None),
+        ("import pytest; os.environ['TORCH_LOGS'] = 'a'", None),
+        ("from dotenv import load_dotenv; load_dotenv()", None),
+    ],
+)
+def test_a_template_imports_torch_with_the_scripts_variables_or_not_at_all(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, expected: dict[str, str] | None
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("lab").mkdir()
+    Path("lab/settings.py").write_text("from os import environ; environ['TORCH_LOGS'] = 'local'")
+    Path("lab/model.py").write_text("from . import settings; import torch")
+    Path("script.py").write_text(f"import os\n{code}\nimport torch")
+    for program in (Path("script.py"), "script"):
+        statements = imports_of(program, {"OMP_NUM_THREADS": "1"})
+        variables = next((json.loads(each) for each in statements if each.startswith("{")), {})
+        assert (variables if "import torch" in statements else None) == expected

@@ -3,7 +3,6 @@
 import itertools
 import os
 import re
-import shutil
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -78,9 +77,9 @@ class Run:
 class Project:
     """A user's folder with the script, and the template for it."""
 
-    def __init__(self, folder: Path, script: str = "forked_script.py") -> None:
+    def __init__(self, folder: Path, script: str = "forked_script.py", first_lines: str = "") -> None:
         self.folder, self._numbers = folder, itertools.count()
-        shutil.copy(Path(__file__).with_name(script), folder / "train.py")
+        (folder / "train.py").write_text(first_lines + Path(__file__).with_name(script).read_text())
         (folder / "model.pt").write_text("the user's")
         scenario = self.scenario(ALONE)
         self.originals = originals_of(scenario, folder)
@@ -210,6 +209,25 @@ def test_an_unseeded_script_stays_unseeded(project: Project) -> None:
     run = project.run(ALONE, [["unseeded"]] * 2)
     first, second = (run.last(site, "start-fingerprinted") for site in "01")
     assert not first["is_seeded"] and first["joined_weights"] != second["joined_weights"]
+
+
+def test_each_site_has_a_temporary_folder_of_its_own_while_it_runs(project: Project) -> None:
+    folders = {
+        file.read_text() for file in project.run(AVERAGED, [["caches"]] * 2).folder.glob("*/temporary")
+    }
+    assert len(folders) == 2 and not any(map(os.path.exists, folders))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["'1'", "str(1)"])
+def test_variables_before_torch_take_effect(tmp_path: Path, value: str) -> None:
+    lines = f"import os\nos.environ.update(TORCH_COMPILE_DISABLE={value})\n"
+    lines += "os.environ['OMP_NUM_THREADS'] = '2'\nimport torch._dynamo\n"
+    lines += "assert torch._dynamo.config.disable and torch.get_num_threads() == 2\n"
+    project = Project(tmp_path, first_lines=lines)
+    with project.template:
+        assert project.run(ALONE).duration_s("0") > 0
+    project.originals.release()
 
 
 def test_steps_teachers_and_links_take_the_time_that_the_scenario_says(project: Project) -> None:

@@ -254,7 +254,8 @@ async def test_later_blocks_reuse_the_template_of_their_environment(monkeypatch:
 async def test_scripts_read_the_project_and_write_for_themselves() -> None:
     Path("data.txt").write_text("rows")
     Path("train.py").write_text(
-        "import sys; open('out.txt', 'x').write(open('data.txt').read() + sys.argv[1])"
+        "import sys, tempfile; open(tempfile.gettempdir() + '/shard', 'x')\n"
+        "open('out.txt', 'x').write(open('data.txt').read() + sys.argv[1])"
     )
     own = {name: {"flags": ["--", name]} for name in ("berlin", "lima")}
     async with testing.sites("train.py", own, folder=".") as sites:

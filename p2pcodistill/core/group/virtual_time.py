@@ -7,9 +7,8 @@ before the script begins.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
-
-import torch.distributed as dist
 
 from p2pcodistill.core.config.site import VIRTUAL_TIME_VARIABLE, LaunchSpec
 from p2pcodistill.errors import NeedsRealNodesError
@@ -39,12 +38,12 @@ class VirtualTime(Protocol):
         """`join` is about to return this `codistiller`."""
 
 
-_entered: dict[int, VirtualTime] = {}
+_entered: dict[int, Callable[[], VirtualTime]] = {}
 """By process id, since the children that a script forks inherit it."""
 
 
-def enter(time: VirtualTime) -> None:
-    """From now on, this process joins in this `time`."""
+def enter(time: Callable[[], VirtualTime]) -> None:
+    """From now on, this process joins in the time that this function returns."""
     _entered[os.getpid()] = time
 
 
@@ -53,8 +52,10 @@ def of(node: LaunchSpec | Attachment) -> VirtualTime | None:
     processes, which the simulator is not connected to."""
     if VIRTUAL_TIME_VARIABLE not in os.environ or not isinstance(node, LaunchSpec):
         return None
+    import torch.distributed as dist  # late: `enter` is called before the script imports torch
+
     time = _entered.get(os.getpid())
     if time is None or (dist.is_initialized() and dist.get_world_size() > 1):
         node.needs_node_path.touch()
         raise NeedsRealNodesError("a script that starts ranks of its own needs real nodes")
-    return time
+    return time()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ast
+import json
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
+
+from p2pcodistill.simulation.forking.variables import variables_before_torch
 
 _LIBRARIES = frozenset(
     {"torch", "torchvision", "torchaudio", "torchmetrics", "torch_geometric", "timm", "monai"}
@@ -19,28 +22,42 @@ _LIBRARIES = frozenset(
 """The template imports these without the guard on the user's files and without a site's variables. Any other
 installed package may be the user's own, and write files or ask for its site while it is imported."""
 _FOR_ANY_TRAINING = (
-    "import torch",
-    "import torch._dynamo",  # every optimizer loads it
-    "import p2pcodistill.assembly.joining",
+    "torch",
+    "torch._dynamo",  # every optimizer loads it
+    "p2pcodistill.assembly.joining",
 )
 
 
-def imports_of(script: Path | None, environment: Mapping[str, str]) -> list[str]:
-    """The import statements for the template of `script`, which is run in this `environment`.
+def imports_of(
+    program: Path | str | None, environment: Mapping[str, str], also: Sequence[str] = ()
+) -> list[str]:
+    """The statements for the template of `program`, a script or a module's name, which is run in this `environment`.
 
-    The script's own end at its first other statement, which may set what a later library reads, such as `HF_HOME`. They also
-    end at the first module that is neither in the standard library nor in `_LIBRARIES`.
+    A script's own imports end at its first other statement, which may set what a later library reads, such as `HF_HOME`.
+    They also end at the first module that is neither in the standard library nor in `_LIBRARIES`. Then come the variables
+    that the program sets before it imports torch, and then torch and the modules in `also`. If these variables are not
+    known in advance, each fork has to import torch itself.
     """
-    leading = _leading_imports(script, environment) if script is not None else ()
-    return [*dict.fromkeys([*leading, *_FOR_ANY_TRAINING])]
-
-
-def _leading_imports(script: Path, environment: Mapping[str, str]) -> Iterator[str]:
+    folder = program.resolve().parent if isinstance(program, Path) else Path.cwd()
+    own_folders = [str(folder), *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     try:
-        module = ast.parse(script.read_bytes())
+        code = ast.parse(
+            program.read_bytes()
+            if isinstance(program, Path)
+            else f"import {program}.__main__"
+            if program
+            else ""
+        )
     except OSError, SyntaxError, ValueError:  # the fork reports it
-        return
-    own_folders = [str(script.resolve().parent), *environment.get("PYTHONPATH", "").split(os.pathsep)]
+        code = ast.parse("")
+    statements = [*_leading_imports(code, own_folders)] if isinstance(program, Path) else []
+    if (variables := variables_before_torch(code, own_folders, environment)) is not None:
+        statements += [json.dumps(variables)] if variables else []
+        statements += [f"import {name}" for name in (*_FOR_ANY_TRAINING, *also)]
+    return [*dict.fromkeys(statements)]
+
+
+def _leading_imports(module: ast.Module, own_folders: Sequence[str]) -> Iterator[str]:
     for statement in module.body[ast.get_docstring(module) is not None :]:
         match statement:
             case ast.ImportFrom(module="__future__"):
@@ -52,7 +69,7 @@ def _leading_imports(script: Path, environment: Mapping[str, str]) -> Iterator[s
             case _:
                 return
         for name, text in imports.items():
-            if not _is_library(name.partition(".")[0], [*filter(None, own_folders)]):
+            if not _is_library(name.partition(".")[0], own_folders):
                 return
             yield text
 

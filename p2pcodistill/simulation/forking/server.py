@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import json
 import os
 import select
 import shutil
@@ -18,7 +19,7 @@ import threading
 import warnings
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import psutil
 
@@ -43,45 +44,68 @@ def main() -> None:
     server = _Server(folder, socket.socket(fileno=int(descriptor)))
     server.await_first_request()
     quick_exit = startup.QuickExit()
-    num_imported, num_threads = _import(imports)
+    libraries = startup.Libraries()
+    with libraries.generators.collecting():
+        num_imported = _import(imports, libraries)
     if num_imported < len(imports):  # what that import has left behind cannot be undone
         command = [*sys.orig_argv[: -len(imports) - 1], "child", *imports[:num_imported]]
         os.execve(sys.executable, command, environment)
     quick_exit.settle_imports()
-    of_imports = dict(os.environ.items() - environment.items() - {(_NVML_CHECK, "1")})
+    libraries.variables = dict(os.environ.items() - environment.items() - {(_NVML_CHECK, "1")})
     template_pid = os.getpid()
     gc.freeze()  # or the collector of each fork would search, and thereby copy, all that is imported
     gc.enable()
     connection = server.serve()
     die_with_parent(template_pid)
     adopt_orphans()  # so that the template only inherits them when this fork ends
-    startup.run(connection, usual_path, num_threads, of_imports, quick_exit)
+    startup.run(connection, usual_path, libraries, quick_exit)
 
 
-def _import(statements: Sequence[str]) -> tuple[int, int | None]:
-    """Returns how many `statements` have left this process fit to fork, and how many threads torch would use."""
+def _import(statements: Sequence[str], libraries: startup.Libraries) -> int:
+    """Returns how many `statements` have left this process fit to fork."""
     # The guard of a fork could not reach the functions of which libraries have taken references.
     sys.path.append(str(Path(guard.__file__).parent))
     importlib.import_module("p2pcodistill_guard.hooks").wrap_natives()
     sys.path.pop()
     os.environ[_NVML_CHECK] = "1"
-    num_threads = None
     gc.disable()
     for number, statement in enumerate(statements):
+        if statement.startswith("{"):
+            os.environ.update(variables := json.loads(statement))
+            libraries.has_own_threads = not variables.keys().isdisjoint(
+                ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
+            )
+            continue
         try:
             exec(statement, {})
         except BaseException:
-            return number, None
+            return number
         if (torch := sys.modules.get("torch")) is not None:
-            if torch.cuda.is_initialized() or _has_opened_cuda():
-                return number, None
-            if num_threads is None and (num_threads := torch.get_num_threads()) > 1:
+            if libraries.num_threads is None:
+                libraries.num_threads = torch.get_num_threads()
+            if torch.get_num_threads() > 1:
                 torch.set_num_threads(1)  # a fork would wait for ever for the threads of OpenMP's pool
-    return len(statements), num_threads
+            if _has_opened_cuda() or _is_cuda_poisoned(torch):
+                return number
+    return len(statements)
 
 
 def _has_opened_cuda() -> bool:
+    """Libraries other than torch may have done so."""
     return any(each.resolve().name == "nvidia-uvm" for each in Path("/proc/self/fd").iterdir())
+
+
+def _is_cuda_poisoned(torch: Any) -> bool:
+    """Whether torch would refuse to use a GPU in a fork. To count GPUs is enough for that, wherever NVML cannot count."""
+    with warnings.catch_warnings(action="ignore"):  # of idle threads
+        pid = os.fork()
+    if pid == 0:
+        status = 1
+        try:  # in a bad fork, torch repeats the count of its parent
+            status = int(torch.cuda._is_in_bad_fork() and torch._C._cuda_getDeviceCount() > 0)
+        finally:
+            os._exit(status)
+    return os.waitpid(pid, 0)[1] != 0
 
 
 class _Server:

@@ -19,13 +19,15 @@ import tempfile
 import time
 import types
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from importlib.machinery import PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
 import p2pcodistill
 from p2pcodistill.simulation.forking.fork import MAX_DESCRIPTORS, MAX_REQUEST_BYTES, Request
+from p2pcodistill.simulation.forking.generators import UnseededGenerators
 
 WHOLE_EXIT_VARIABLE = "P2PCODISTILL_WHOLE_EXIT"
 """With it, a fork also takes its libraries apart at its exit, as any interpreter does. That takes about a second."""
@@ -35,6 +37,19 @@ def path_without_pythonpath() -> list[str]:
     """What is on `sys.path` whatever the environment says."""
     own = _pythonpath()
     return [entry for entry in sys.path if entry not in own]
+
+
+@dataclass
+class Libraries:
+    """What a template's imports have left for its forks."""
+
+    variables: dict[str, str] = field(default_factory=dict)
+    """Those that they have set."""
+    num_threads: int | None = None
+    """How many torch would have used."""
+    has_own_threads: bool = False
+    """Whether the script has chosen that number."""
+    generators: UnseededGenerators = field(default_factory=UnseededGenerators)
 
 
 class QuickExit:
@@ -71,20 +86,18 @@ class QuickExit:
 def run(
     connection: socket.socket,
     usual_path: Sequence[str],
-    num_threads: int | None,
-    of_imports: Mapping[str, str],
+    libraries: Libraries,
     quick_exit: QuickExit,
 ) -> None:
-    """Become the process that `connection` requests. The template's torch would have used `num_threads`, and its imports
-    have set the variables `of_imports`."""
+    """Become the process that `connection` requests."""
     with connection:
         data, descriptors, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, MAX_DESCRIPTORS)
     if not data:  # the connection was only to start the imports
         os._exit(0)
     request: Request = json.loads(data)
-    request["environment"] = {**of_imports, **request["environment"]}
+    request["environment"] = {**libraries.variables, **request["environment"]}
     _take_surroundings(request, descriptors)
-    _renew_libraries(num_threads)
+    _renew(libraries)
     try:
         _start_python(request["arguments"], usual_path)
         if request["prepare"] is not None:
@@ -113,19 +126,24 @@ def _take_surroundings(request: Request, descriptors: Sequence[int]) -> None:
     os.chdir(request["folder"])
 
 
-def _renew_libraries(num_threads: int | None) -> None:
-    """Replace what they have taken from the template's surroundings. The module `random` reseeds itself."""
+def _renew(libraries: Libraries) -> None:
+    """Replace what they have taken from the template's surroundings."""
     time.tzset()
     tempfile.tempdir = None
     modules: dict[str, Any] = sys.modules
     if "multiprocessing.process" in modules:
         modules["multiprocessing.process"].ORIGINAL_DIR = str(Path.cwd())
-    if "numpy.random" in modules:
-        modules["numpy.random"].seed()
+    libraries.generators.renew()
+    for name in ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"):
+        if name in modules:
+            modules[name].rank_zero_only.rank = modules[name]._get_rank() or 0
+    if (prints := modules.get("torchmetrics.utilities.prints")) is not None:
+        prints.rank_zero_only.rank = int(os.environ.get("LOCAL_RANK", "0"))
     if (torch := modules.get("torch")) is not None:
         torch.default_generator.seed()
-        asked = os.environ.get("OMP_NUM_THREADS", "")
-        if (wanted := int(asked) if asked.isdecimal() else num_threads) and wanted != torch.get_num_threads():
+        asked = "" if libraries.has_own_threads else os.environ.get("OMP_NUM_THREADS", "")
+        wanted = int(asked) if asked.isdecimal() else libraries.num_threads
+        if wanted and wanted != torch.get_num_threads():
             torch.set_num_threads(wanted)
 
 

@@ -31,6 +31,7 @@ class Template:
 
     Args:
         imports: Import statements. One that fails or initialises CUDA is left to the forks, with all that follow it.
+            A JSON object in place of a statement has variables, which are set at that point.
         environment: All variables, as libraries read them while they are imported.
         is_lazy: Whether it imports only when it is asked for its first fork, instead of at once.
         is_detached: Whether it leaves the tree of this process, where a test may look for leaked processes.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals, mirrored
+from p2pcodistill.assembly.mirror.temporary import own_temporary_folder
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
     NUMBER_VARIABLE,
@@ -81,6 +82,7 @@ class ScriptJob:
         simulation = Simulation(start_file=self._start_file, **budget_shares(self._scenario, self._job.arm))
         variables = {
             **self._originals.environment(self._start_file.parent / (machine or site), python_path),
+            **self._folders.enter_context(own_temporary_folder(self._originals.handover.temporary)),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
             NUM_SITES_VARIABLE: str(len(self._scenario.sites)),
             SEED_VARIABLE: str(self._job.seed),
@@ -122,7 +124,7 @@ class ScriptJob:
         self._start_line.open_if_ready()
 
     def close(self) -> None:
-        """Tidy the working folders."""
+        """Tidy the working folders, and remove the temporary ones."""
         self._folders.close()
 
 

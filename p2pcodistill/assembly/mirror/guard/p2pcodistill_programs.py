@@ -73,6 +73,8 @@ def confine(
 
     def needs_temporary(environment: Mapping[str, str], paths: Collection[Path]) -> bool:
         usual = Path(environment.get("TMPDIR") or "/tmp").resolve()
+        if usual.is_relative_to(Path(temporary).resolve()):  # a simulated site's own
+            return False
         return any(path.is_relative_to(usual) or usual.is_relative_to(path) for path in paths)
 
     def confined(start: Callable[..., Any], command_index: int) -> Callable[..., Any]:

@@ -32,7 +32,7 @@ from p2pcodistill.simulation.forking.fork import Fork
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.machines import replace_machine
 from p2pcodistill.simulation.scripts.job import ScriptJob, script_at, script_failure
-from p2pcodistill.simulation.virtual.forked.template import RANK_MODULE
+from p2pcodistill.simulation.virtual.forked import entering
 
 Sequel: TypeAlias = Literal["none", "restart", "begin again"]
 Report: TypeAlias = Callable[[Event], None]
@@ -96,7 +96,7 @@ class Launches:
                 folder=self._working_folder,
                 streams=(nothing.fileno(), log.fileno(), log.fileno()),
                 descriptors={VIRTUAL_TIME_VARIABLE: connection},
-                prepare=f"{RANK_MODULE}:enter",
+                prepare=f"{entering.__name__}:enter",
             )
 
     def replace_machine(self) -> None:

@@ -1,9 +1,7 @@
-"""In a fork: the clock, the waits and the exchange of a script's only rank. The fork calls `enter` before its script."""
+"""In a fork: the clock, the waits and the exchange of a script's only rank."""
 
 from __future__ import annotations
 
-import functools
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -16,8 +14,7 @@ import torch
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
 from p2pcodistill.core.codistill.exchange import ExchangeInbox
-from p2pcodistill.core.config.site import VIRTUAL_TIME_VARIABLE, LaunchSpec
-from p2pcodistill.core.group import virtual_time
+from p2pcodistill.core.config.site import LaunchSpec
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.link import LaunchLink
 from p2pcodistill.core.group.link_messages import (
@@ -50,22 +47,6 @@ _MAX_LOOKS = 1000
 """A script that looks at its node so often, without a step or a wait of ours, waits in a loop of its own."""
 _MAX_SLEEPY_LOOKS = 4
 """So does one that sleeps before this many of its looks."""
-_real_sleep = time.sleep
-
-
-def enter() -> None:
-    """Put this process into the virtual time of the simulator that has asked for it."""
-    connection = Connection(int(os.environ[VIRTUAL_TIME_VARIABLE]))
-    virtual_time.enter(fork_time := ForkTime(connection))
-    rank = os.getpid(), threading.get_ident()
-
-    @functools.wraps(_real_sleep)
-    def sleep(duration_s: float, /) -> None:
-        if (os.getpid(), threading.get_ident()) == rank:
-            fork_time.note_real_sleep(duration_s)
-        _real_sleep(duration_s)
-
-    time.sleep = sleep  # type: ignore[assignment]
 
 
 class ForkTime:

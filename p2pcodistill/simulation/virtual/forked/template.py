@@ -15,13 +15,13 @@ from p2pcodistill.simulation.forking.template import CAN_FORK, Template
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus
 from p2pcodistill.simulation.scripts.memory import max_sites_at_once
+from p2pcodistill.simulation.virtual.forked import entering
 from p2pcodistill.simulation.virtual.forked.probe import read_footprint
 
 SCRIPTS_VARIABLE = "P2PCODISTILL_SCRIPTS"
 """Tells the jobs their `ScriptSetup`, as JSON."""
-RANK_MODULE = f"{__package__}.rank"
 
-_ALWAYS_USED = (RANK_MODULE, "p2pcodistill.assembly.simulated")
+_ALWAYS_USED = (entering.__name__, entering.RANK_MODULE, "p2pcodistill.assembly.simulated")
 _OF_GLOBAL_MODELS = ("p2pcodistill.federated.global_model.joining",)
 _SAME_HASHES = {"PYTHONHASHSEED": "0"}
 """Or the order of a set of names would differ between two simulations."""
@@ -59,7 +59,7 @@ class ScriptTemplate(Template):
             environment |= only_gpus("")
         has_global_model = any(scenario.of_arm(arm).global_model for arm in scenario.arms)
         own = (*_ALWAYS_USED, *(_OF_GLOBAL_MODELS if has_global_model else ()))
-        imports = [*imports_of(scenario.group.script, environment), *(f"import {name}" for name in own)]
+        imports = imports_of(scenario.group.script or scenario.group.module, environment, also=own)
         raise_limit()  # for the template and the jobs, which take three descriptors for each site
         super().__init__(imports, environment)
         self.originals = originals
