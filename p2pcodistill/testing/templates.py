@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from p2pcodistill.core.node.workers.group_process import BRIEF_SPINNING
+from p2pcodistill.core.node.workers.group_process import BRIEF_SPINNING, same_hashes
 from p2pcodistill.simulation.forking.imports import imports_of
 from p2pcodistill.simulation.forking.template import CAN_FORK, Template
 from p2pcodistill.testing.commands import Plan
@@ -33,7 +33,7 @@ def template_for(plan: Plan, environment: Mapping[str, str]) -> Iterator[Templat
         yield None
         return
     group = plan.table["group"]
-    variables = {**BRIEF_SPINNING, "OMP_NUM_THREADS": "1", **environment}
+    variables = {**BRIEF_SPINNING, "OMP_NUM_THREADS": "1", **environment, **same_hashes(environment)}
     program = Path(str(group["script"])) if "script" in group else group.get("module")
     also = ["torch.distributed.run", *([] if program else ["p2pcodistill.training.trainer.loop"])]
     imports = imports_of(program, variables, also)

@@ -85,7 +85,7 @@ async def train_through_restarts(
     await hub.start(command=relay)
     path = os.pathsep.join(filter(None, [str(CHILDREN), os.environ.get("PYTHONPATH")]))
     for site in training:
-        slowly = ("env", f"PYTHONPATH={path}", "STEP_PAUSE_S=0.08")
+        slowly = ("env", f"PYTHONPATH={path}", "STEP_PAUSE_S=0.08", "PYTHONHASHSEED=random")  # as in jobs
         await site.start(
             command=(
                 *prefix(site.name),

@@ -19,7 +19,7 @@ import shlex
 import shutil
 import socket
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO
@@ -166,6 +166,7 @@ def environment_of(group: GroupConfig, take_port: Callable[[], int]) -> dict[str
         # How long torchrun lets the ranks save after SIGTERM.
         "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(group.stop_grace_s)),
         **os.environ,
+        **same_hashes(os.environ),
         "OMP_NUM_THREADS": group.exported_threads() or str(group.num_threads),
         "PYTHONUNBUFFERED": "1",
     }
@@ -180,6 +181,12 @@ def environment_of(group: GroupConfig, take_port: Callable[[], int]) -> dict[str
     # Keep the ranks' sockets off the network, as they share a machine.
     loopback = "lo" if sys.platform == "linux" else "lo0"
     return environment | {"GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
+
+
+def same_hashes(environment: Mapping[str, str]) -> dict[str, str]:
+    """Gives a set of strings one order at all ranks of all sites, real or simulated, unless the user has chosen a seed.
+    With `list(set(labels))`, each site would otherwise number its classes in its own way."""
+    return {"PYTHONHASHSEED": environment.get("PYTHONHASHSEED") or "0"}
 
 
 @contextlib.contextmanager

@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.files.limits import raise_limit
-from p2pcodistill.core.node.workers.group_process import environment_of
+from p2pcodistill.core.node.workers.group_process import environment_of, same_hashes
 from p2pcodistill.errors import NeedsRealNodesError
 from p2pcodistill.simulation.forking.imports import imports_of
 from p2pcodistill.simulation.forking.template import CAN_FORK, Template
@@ -23,8 +23,6 @@ SCRIPTS_VARIABLE = "P2PCODISTILL_SCRIPTS"
 
 _ALWAYS_USED = (entering.__name__, entering.RANK_MODULE, "p2pcodistill.assembly.simulated")
 _OF_GLOBAL_MODELS = ("p2pcodistill.federated.global_model.joining",)
-_SAME_HASHES = {"PYTHONHASHSEED": "0"}
-"""Or the order of a set of names would differ between two simulations."""
 
 
 class ScriptSetup(StrictModel):
@@ -54,7 +52,7 @@ class ScriptTemplate(Template):
     ) -> None:
         if (why := why_real_nodes(scenario)) is not None:
             raise NeedsRealNodesError(why)
-        environment = _SAME_HASHES | environment_of(scenario.group, take_port=lambda: 0)
+        environment = environment_of(scenario.group, take_port=lambda: 0)
         if scenario.group.device == "cpu":
             environment |= only_gpus("")
         has_global_model = any(scenario.of_arm(arm).global_model for arm in scenario.arms)
@@ -71,7 +69,7 @@ class ScriptTemplate(Template):
             num_cores=num_cores,
             gpus=tuple(gpus),
         )
-        self.environment = _SAME_HASHES | {SCRIPTS_VARIABLE: self.setup.model_dump_json()}
+        self.environment = same_hashes(environment) | {SCRIPTS_VARIABLE: self.setup.model_dump_json()}
         """For the process that runs the jobs."""
         self._scenario = scenario
         self._max_sites: int | None = None

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -278,6 +279,25 @@ async def test_ranks_keep_exported_threads_unless_the_file_has_its_own(
     assert await (await Group.start(spec, file, log)).wait() == 0
     assert log.read_text().splitlines()[-1] == variable
     assert type(spec).model_validate_json(file.read_text()).group.num_threads == num_threads
+
+
+@pytest.mark.parametrize(("exported", "expected"), [(None, "0"), ("", "0"), ("7", "7")])
+async def test_ranks_have_one_hash_seed_unless_the_user_has_chosen_another(
+    tmp_path, monkeypatch, exported, expected
+):
+    from helpers.lone_sites import spec_of
+
+    script, log = tmp_path / "train.py", tmp_path / "group.log"
+    script.write_text("print(hash('cat'))")
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    if exported is not None:
+        monkeypatch.setenv("PYTHONHASHSEED", exported)
+    spec = spec_of({}, tmp_path).model_copy(update={"group": GroupConfig(script=script)})
+    assert await (await Group.start(spec, tmp_path / "group.json", log)).wait() == 0
+    plain = await asyncio.create_subprocess_exec(
+        sys.executable, script, env=os.environ | {"PYTHONHASHSEED": expected}, stdout=asyncio.subprocess.PIPE
+    )
+    assert log.read_bytes().splitlines()[-1] == (await plain.communicate())[0].strip()
 
 
 async def test_accelerate_takes_a_model_on_several_devices_from_a_single_rank(tmp_path):
