@@ -14,7 +14,8 @@
   <arm>-seed<k>/simulator.jsonl  faults and link statistics, as events; a pair has simulator-<its first site>.jsonl
   search/, search.json       if the scenario has a search: the trials, in a run folder of their own, and the choice
   run.json, jobs.json        versions and settings that the run started with; jobs that have finished
-  replaced/                  the folders of arms as they were before a correction of the scenario
+  .project/                  the snapshot of a script's code and small files, from which all its runs are made
+  replaced/                  the folders of arms as they were before a correction of the scenario or of the code
   lock                       held (flock) while the simulation runs
   workers.lock               held while any of its jobs in virtual time lives
   summary.json, report.html  the results
@@ -54,6 +55,8 @@ from p2pcodistill.simulation.scenario.tables import SiteConfig
 
 LATEST_LINK = "latest"
 REPLACED_FOLDER = "replaced"
+SNAPSHOT_FOLDER = ".project"
+"""Hidden, or pytest would collect the copies of the user's tests."""
 
 Dialled: TypeAlias = Callable[[str, str, str], str | None]
 """(site, peer, address at which the peer listens) -> the address that the site is given for it, if any."""
@@ -261,12 +264,17 @@ def remove_job(job: Job, folder: Path) -> None:
 
 
 def set_aside(arm: str, folder: Path) -> None:
-    """Move what the arm has left under any seed into the folder `replaced`, where a number keeps it from an earlier one."""
+    """Move what the arm has left under any seed into the folder `replaced`."""
     for path in [*folder.iterdir()]:
         if re.fullmatch(rf"{re.escape(arm)}-seed\d+", path.name):
-            (folder / REPLACED_FOLDER).mkdir(exist_ok=True)
-            places = (folder / REPLACED_FOLDER / f"{path.name}-{number}" for number in itertools.count(1))
-            path.rename(next(place for place in places if not place.exists()))
+            move_to_replaced(path)
+
+
+def move_to_replaced(path: Path) -> None:
+    """Move `path` into the folder `replaced` beside it, where a number keeps it from an earlier one."""
+    (replaced := path.with_name(REPLACED_FOLDER)).mkdir(exist_ok=True)
+    places = (replaced / f"{path.name}-{number}" for number in itertools.count(1))
+    path.rename(next(place for place in places if not place.exists()))
 
 
 def _device(scenario: ScenarioConfig) -> str:

@@ -58,6 +58,19 @@ def require_arm_digests(folder: Path) -> None:
         )
 
 
+def has_finished_jobs(folder: Path) -> bool:
+    """Whether the record in `folder` lists any. Raises RunFolderError."""
+    return (folder / JOBS_FILE).exists() and bool(_read(folder)["finished"])
+
+
+def set_all_aside(folder: Path) -> None:
+    """Let all jobs begin anew, and keep what they have left. That includes arms which the scenario no longer has."""
+    record = _read(folder)
+    for arm in {*record.get("arms", {}), *map(_arm_of, record["finished"])}:
+        set_aside(arm, folder)
+    _write(folder, record | {"finished": {}})
+
+
 def keeps_nothing(scenario: ScenarioConfig, folder: Path) -> bool:
     """Whether the run has finished jobs, and none of them would count for this `scenario`."""
     record = _read(folder)
@@ -131,7 +144,7 @@ class FinishedJobs:
         self._write()
 
     def _write(self) -> None:
-        write_durably(self._folder / JOBS_FILE, (json.dumps(self._record, indent=2) + "\n").encode())
+        _write(self._folder, self._record)
 
     def _require_end(self, job: Job) -> None:
         expected = expected_to_finish(job, self._scenario)
@@ -171,6 +184,10 @@ def _read(folder: Path) -> dict[str, Any]:
     except ValueError, KeyError, TypeError, AttributeError:
         raise RunFolderError(f"{path} is damaged: remove it to run all jobs again") from None
     return record
+
+
+def _write(folder: Path, record: dict[str, Any]) -> None:
+    write_durably(folder / JOBS_FILE, (json.dumps(record, indent=2) + "\n").encode())
 
 
 def _arm_of(job: str) -> str:

@@ -473,30 +473,6 @@ def test_a_search_that_has_failed_goes_on_with_its_edited_grid(played: PlayedJob
     assert "0.02" in (file.parent / "search.json").read_text()
 
 
-def test_a_complete_run_warns_that_its_results_are_of_an_earlier_script(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async def pretend(self: processes.NodeProcesses, jobs: list[Job], **_: object) -> None:
-        for job in jobs:
-            for place in node_files(job, self._folder):
-                place.node_file.parent.mkdir(parents=True, exist_ok=True)
-                place.node_file.touch()
-            FinishedJobs(self._scenario, self._folder).add(job, 1.0)
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(processes.NodeProcesses, "run", pretend)
-    monkeypatch.setattr(processes, "report", lambda *_: None)
-    (script := tmp_path / "train.py").touch()
-    assert main(["simulate", "train.py", "--real-nodes"]) == 0
-    for is_changed in (False, True):
-        os.utime(script, (0, script.stat().st_mtime + 3600 * is_changed))
-        assert main(["simulate", "train.py", "--resume", "latest"]) == 0
-        told = capsys.readouterr().out
-        assert "is complete" in told and ("train.py has changed" in told) == is_changed
-    script.unlink()
-    assert main(["simulate", "--resume", "latest"]) == 0
-
-
 def test_a_correction_that_would_split_other_text_is_refused(played: PlayedJobs) -> None:
     played.run(search=None)
     file = newest(played.folder) / SCENARIO_FILE

@@ -10,7 +10,7 @@ import itertools
 import os
 import shutil
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -34,11 +34,13 @@ def own_folder(
     start: StartFiles | None = None,
     *,
     shared: Collection[Path] = (),
+    sources: Iterable[tuple[Path, Way, Path]] | None = None,
 ) -> Iterator[Path]:
     """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
 
     Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
-    project is as an earlier run found it. A run that enters its mirror again finds what it has written. The
+    project is as an earlier run found it. `sources` are the paths of a snapshot, in place of the present ones.
+    A run that enters its mirror again finds what it has written. The
     `shared` folders are links, and so are the `earlier_runs`, which are the only runs that are seen in `run_root`."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
@@ -46,8 +48,10 @@ def own_folder(
     with suppress(FileExistsError):
         (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
     try:
-        paths = project_paths(started_in, run_root, named)
-        for path, way, source in start.restored(paths) if start else ((*each, each[0]) for each in paths):
+        if sources is None:
+            paths = project_paths(started_in, run_root, named)
+            sources = start.restored(paths) if start else ((*each, each[0]) for each in paths)
+        for path, way, source in sources:
             is_shared = way == "folder" and any(map(path.resolve().is_relative_to, shared))
             mirror.add(path, source, "link" if is_shared else way)
         for folder in shared:  # `start` hides those that the run has made

@@ -29,6 +29,7 @@ import psutil
 from p2pcodistill.assembly.mirror.guard import sitecustomize as guard
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MODEL_SUFFIXES
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.journal import Journal
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.sources import copy_of
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.writes import refusal
 from p2pcodistill.core.runfolder import CONFIG_FILE, SCENARIO_FILE, STUDY_FILE
 from p2pcodistill.errors import ConfigError, GroupError
@@ -54,14 +55,16 @@ class MirrorSettings(NamedTuple):
     roots: list[Path]
     since_s: float
     temporary: str
+    snapshot: Path | None = None
 
 
 class Originals:
     """The files in the working folder `started_in`, beside the `script`, and at the paths that its text and
     `arguments` name. Call `release` once all scripts have ended.
 
-    Missing `shared` folders are made. The journal of what runs write only lasts in a `study_folder`. With the `handover`
-    of another process's object, this one guards on behalf of that. Raises ConfigError."""
+    Missing `shared` folders are made. The journal of what runs write only lasts in a `study_folder`. A simulation's runs
+    are made from the folder of its `snapshot`. With the `handover` of another process's object, this one guards on behalf
+    of that. Raises ConfigError."""
 
     def __init__(
         self,
@@ -71,19 +74,22 @@ class Originals:
         *,
         shared: Iterable[Path] = (),
         study_folder: Path | None = None,
+        snapshot: Path | None = None,
         handover: MirrorSettings | None = None,
     ) -> None:
-        self._script = script if script is not None and script.is_file() else None
-        code = [self._script.read_text(encoding="utf-8", errors="replace")] if self._script else []
+        self.script = script if script is not None and script.is_file() else None
+        code = [self.script.read_text(encoding="utf-8", errors="replace")] if self.script else []
+        self.arguments = [*arguments]
         self.text = "\n".join([*arguments, *code])
         self.started_in = started_in.resolve()
         self.shared = [_shared_folder(folder, self.started_in) for folder in shared]
         self.handover = handover or MirrorSettings(
-            _roots(self._script, self.text, self.started_in),
+            _roots(self.script, self.text, self.started_in),
             time.time(),
             tempfile.mkdtemp(prefix="p2p"),  # short, as the paths of sockets have to be
+            snapshot,
         )
-        self.roots, self._since_s, self._temporary = self.handover
+        self.roots, self._since_s, self._temporary, self.snapshot = self.handover
         self._leases: dict[Path, int] = {}
         self._remove_temporary = weakref.finalize(self, shutil.rmtree, self._temporary, ignore_errors=True)
         if handover is not None:
@@ -102,6 +108,7 @@ class Originals:
             "since_s": self._since_s,
             "launches": launches,
             "temporary": self._temporary,
+            "snapshot": self.snapshot,
         }
         return {
             guard.GUARD_VARIABLE: json.dumps(told, default=str),
@@ -178,8 +185,10 @@ class Originals:
 
     def written(self) -> list[str]:
         """The files that all runs see unasked, and that were written since this object was made."""
-        files = _files(_roots(self._script, self.text, self.started_in))
+        files = _files(_roots(self.script, self.text, self.started_in))
         written = {path for path, status in files if status.st_mtime > self._since_s}
+        if self.snapshot is not None:  # the user may go on editing these
+            written = {path for path in written if not copy_of(self.snapshot, path).exists()}
         return sorted(str(path) for path in written if not self.is_open_to(None, path))
 
 

@@ -29,7 +29,10 @@ _FOR_ANY_TRAINING = (
 
 
 def imports_of(
-    program: Path | str | None, environment: Mapping[str, str], also: Sequence[str] = ()
+    program: Path | str | None,
+    environment: Mapping[str, str],
+    also: Sequence[str] = (),
+    started_in: Path = Path(),
 ) -> list[str]:
     """The statements for the template of `program`, a script or a module's name, which is run in this `environment`.
 
@@ -38,7 +41,7 @@ def imports_of(
     that the program sets before it imports torch, and then torch and the modules in `also`. If these variables are not
     known in advance, each fork has to import torch itself.
     """
-    folder = program.resolve().parent if isinstance(program, Path) else Path.cwd()
+    folder = program.resolve().parent if isinstance(program, Path) else started_in.absolute()
     own_folders = [str(folder), *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     try:
         code = ast.parse(

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
+from p2pcodistill.assembly.mirror.snapshot import Snapshot
 from p2pcodistill.cli.node_ranks import has_gpu_driver
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.node.workers.program import require_program
@@ -32,6 +33,7 @@ from p2pcodistill.simulation.correction import correct, is_edited, lay_out
 from p2pcodistill.simulation.data import ScenarioText, prepare_data
 from p2pcodistill.simulation.files import (
     REPLACED_FOLDER,
+    SNAPSHOT_FOLDER,
     create_run_folder,
     find_run_folder,
     node_files,
@@ -63,6 +65,7 @@ from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 from p2pcodistill.simulation.scenario.mode import mode_in_words
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.code import settle_code
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
@@ -187,8 +190,8 @@ def resume(
     """Resume the simulation in the run folder `run`; see `simulate`.
 
     `latest` is the newest one in `run_root`. Finished jobs are not run again; if all have finished, only the report is
-    written again. If the folder's scenario was edited, the arms that this has changed begin anew. `seeds` replace the
-    scenario's. Raises RunFolderError if `run` is not such a folder, or is in use.
+    written again. If the folder's scenario was edited, the arms that this has changed begin anew, and if a script's code
+    was, all of them. `seeds` replace the scenario's. Raises RunFolderError if `run` is not such a folder, or is in use.
     """
     folder = find_run_folder(run, run_root)
     with lock_folder(folder, "simulation"):
@@ -226,6 +229,9 @@ class _Simulation:
         if self._setup.in_namespaces:
             require_namespaces()
             remove_leftovers()
+        if (scenario := load_scenario(self._folder / SCENARIO_FILE)).has_script:
+            lines = settle_code(scenario, self._folder, self._setup.started_in)
+            self._stream.writelines(f"{line}\n" for line in lines)
         resuming = f"to resume: p2pcodistill simulate --resume {shlex.quote(str(self._folder))}"
         try:
             stopped_by = self._run_in_either_mode()
@@ -323,8 +329,8 @@ class _Simulation:
             else:
                 kept += [place.node_file for place in node_files(job, folder) if place.node_file.exists()]
                 progress.end(stage[job.name], duration_s)
-        script = scenario.group.script
-        edited_s = script.stat().st_mtime if script and script.exists() else 0.0
+        script, snapshot = scenario.group.script, Snapshot(self._folder / SNAPSHOT_FOLDER)
+        edited_s = script.stat().st_mtime if script and script.exists() and not snapshot.exists else 0.0
         if any(edited_s > node_file.stat().st_mtime for node_file in kept):
             print(
                 f"warning: {script} has changed, but the runs that have finished are kept", file=self._stream
@@ -332,8 +338,10 @@ class _Simulation:
         if not waiting:
             print(f"{folder} is complete", file=self._stream)
             return None
-        originals = originals_of(scenario, self._setup.started_in) if scenario.has_script else None
-        if originals is not None:
+        originals = None
+        if scenario.has_script:
+            copies = snapshot.folder if snapshot.exists else None
+            originals = originals_of(scenario, self._setup.started_in, snapshot=copies)
             originals.require_safe()
         note_start(self._folder, self._num_cores)
         with self._view(scenario, title) as view:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals, mirrored
+from p2pcodistill.assembly.mirror.snapshot import Snapshot
 from p2pcodistill.assembly.mirror.temporary import own_temporary_folder
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
@@ -72,6 +73,7 @@ class ScriptJob:
                 self._run_root,
                 originals.roots,
                 shared=originals.shared,
+                sources=Snapshot(originals.snapshot).paths() if originals.snapshot else None,
             )
         )
 
@@ -129,14 +131,20 @@ class ScriptJob:
 
 
 def originals_of(
-    scenario: ScenarioConfig, started_in: Path, handover: MirrorSettings | None = None
+    scenario: ScenarioConfig,
+    started_in: Path,
+    handover: MirrorSettings | None = None,
+    *,
+    snapshot: Path | None = None,
 ) -> Originals:
     """The user's files, with the arguments of all sites and arms."""
     arguments = [*scenario.group.script_arguments]
     arguments += [argument for site in scenario.sites for argument in site.script_arguments]
     arguments += [argument for arm in scenario.arms for argument in arm.script_arguments]
     group = scenario.group
-    return Originals(group.script, arguments, started_in, shared=group.shared_folders, handover=handover)
+    return Originals(
+        group.script, arguments, started_in, shared=group.shared_folders, snapshot=snapshot, handover=handover
+    )
 
 
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:

@@ -13,19 +13,19 @@ from importlib.util import module_from_spec
 from pathlib import Path
 
 GUARD_VARIABLE = "P2PCODISTILL_GUARD"
-"""The arguments of `Run`, and a `temporary` folder for programs, as JSON."""
+"""The arguments of `Run`, a `temporary` folder for programs, and the folder of any `snapshot`, as JSON."""
 
 
 def _install() -> None:
     if GUARD_VARIABLE in os.environ:
         told = json.loads(os.environ[GUARD_VARIABLE])
-        temporary = told.pop("temporary")
+        temporary, snapshot = told.pop("temporary"), told.pop("snapshot")
         with contextlib.suppress(
             OSError
         ):  # `Originals` knows a fork by this, as /proc shows its template's variables
             os.open(temporary, os.O_RDONLY)
         run = import_module("p2pcodistill_guard.run").Run(**told)
-        import_module("p2pcodistill_guard.hooks").Guard(run).install()
+        import_module("p2pcodistill_guard.hooks").Guard(run, snapshot and Path(snapshot)).install()
         programs = import_module("p2pcodistill_programs")
         if not programs.are_trusted():
             is_model = functools.partial(import_module("p2pcodistill_guard.writes").is_others_model, run)

@@ -9,10 +9,12 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import CodeType
 from typing import Any
 
-from . import natives, reads, sqlite, writes
+from . import natives, reads, sources, sqlite, writes
 from .files import is_bytecode, path_of
 from .folds import Fold
 from .run import Run, real
@@ -21,7 +23,7 @@ from .wrapping import Wrapper, Wrapping
 _RENEWING = ("os.utime", "os.chmod", "os.chown", "os.link")
 """These change a file's status, after which it would pass for a new one where birth times are not kept."""
 _NAMING = ("os.mkdir", "os.remove", "os.rename", "shutil.rmtree")
-_EVENTS = {"open", "sqlite3.connect", "os.truncate", *_RENEWING, *_NAMING}
+_EVENTS = {"open", "cpython.run_file", "sqlite3.connect", "os.truncate", *_RENEWING, *_NAMING}
 _OF_READ_ONLY = re.compile(
     r"read-?only|not authorized|no write intent|no[nt].writable|writable files", re.IGNORECASE
 )
@@ -29,9 +31,10 @@ _OF_READ_ONLY = re.compile(
 
 
 class Guard:
-    """Watches one process of `run`."""
+    """Watches one process of `run`, which a simulation has mirrored from its `snapshot`."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, snapshot: Path | None = None) -> None:
+        self._sources = sources.Sources(run, snapshot) if snapshot else None
         self._run, self._thread = run, threading.local()
         self._fold = Fold(run) if run.folder.parent == run.journal.folder else None
         self._last_protected: Path | None = None
@@ -40,6 +43,21 @@ class Guard:
         """Watch from now on."""
         sys.addaudithook(self.audit)
         wrap_natives().guard = self
+        if self._sources is not None:
+            self._import_through(self._sources)
+
+    def _import_through(self, kept: sources.Sources) -> None:
+        usual = SourceFileLoader.get_code
+
+        def get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
+            if not sources.is_library(fullname, loader.path):
+                with self._busy():
+                    source = kept.earlier_source(Path(loader.path).absolute())
+                if source is not None:
+                    return compile(source, loader.path, "exec", dont_inherit=True)
+            return usual(loader, fullname)
+
+        SourceFileLoader.get_code = get_code  # type: ignore[assignment,method-assign]
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """An audit event of Python, or a native call that does the same. Raises GuardPermissionError."""
@@ -70,13 +88,13 @@ class Guard:
     @contextlib.contextmanager
     def _busy(self) -> Iterator[None]:
         """The guard opens files, too."""
-        self._thread.is_busy = True
+        was_busy, self._thread.is_busy = getattr(self._thread, "is_busy", False), True
         try:
             yield
         except writes.GuardPermissionError as error:
             raise error.with_traceback(None) from None  # the last lines should show the script
         finally:
-            self._thread.is_busy = False
+            self._thread.is_busy = was_busy
 
     def _before_failing(self, error: BaseException) -> None:
         why = str(error) if isinstance(error, writes.GuardPermissionError) else None
@@ -96,6 +114,8 @@ class Guard:
     def _before(self, event: str, path: Path, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             self._before_open(path, arguments[2])
+        elif event == "cpython.run_file":
+            self._before_read(path, is_database=False)
         elif event == "os.truncate":
             writes.before_write(self._run, path, "remove")
         elif arguments[-1] not in (-1, None):
@@ -125,6 +145,8 @@ class Guard:
                 writes.before_write(self._run, path, "append" if flags & os.O_APPEND else "update")
 
     def _before_read(self, path: Path, *, is_database: bool) -> None:
+        if self._sources is not None:
+            self._sources.note_read(path)
         path = self._run.copied.get(path, path)
         with contextlib.suppress(OSError):  # another process has just removed it
             if self._fold:

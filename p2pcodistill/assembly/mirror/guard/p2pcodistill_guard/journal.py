@@ -17,9 +17,9 @@ _LOG_MARK = "(log)"
 class Journal:
     """The journal in `folder`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, name: str = JOURNAL_FILE) -> None:
         self.folder = folder.resolve()
-        self.file = self.folder / JOURNAL_FILE
+        self.file = self.folder / name
         self._writers: dict[str, str] = {}
         self._num_read_bytes = 0
 
