@@ -50,6 +50,11 @@ def misbehave(step: int) -> None:
     if "grows" in does and step == 0:
         globals()["ballast"] = b"x" * (200 << 20)
         (site.folder / "grown").touch()
+    if "has workers" in does and step == 0:  # which share all that the site holds
+        globals()["ballast"] = b"x" * (200 << 20)
+        for _ in range(2):
+            if not os.fork():
+                time.sleep(1000)
     if "caches" in does and step == 0:
         Path(tempfile.gettempdir(), "shard").touch(exist_ok=False)
         (site.folder / "temporary").write_text(tempfile.gettempdir())

@@ -361,6 +361,16 @@ def test_memory_of_the_first_step_is_measured_before_a_second_site_takes_it(
     assert len([*project.folder.glob("runs/*/*/*/grown")]) == 1
 
 
+def test_memory_that_a_site_shares_with_its_workers_counts_once_and_the_templates_does_not(
+    project: Project,
+) -> None:
+    taken_mib = []
+    for does in ([], ["has workers"]):
+        project.run(ALONE, [does, []], virtual={"probes_memory": True})
+        taken_mib.append(probe.read_footprint(project.template.folder).host_bytes >> 20)
+    assert taken_mib[0] < 100 and 170 < taken_mib[1] - taken_mib[0] < 300, taken_mib
+
+
 def test_only_the_sites_own_gpus_and_tensors_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = 'test "$0" = --id=2,3 && printf "9000\\n4000\\n"'
     monkeypatch.setattr(probe, "_QUERY_GPUS", ("sh", "-c", answer))

@@ -125,6 +125,41 @@ def test_a_script_that_reaches_an_original_is_stopped(project: Path, code: str) 
     assert "site().folder" in run(project, code)[0].splitlines()[-1]
 
 
+def test_a_logged_run_keeps_the_description_of_its_experiment(project: Path) -> None:
+    for experiment in ("mlruns/1", "mlruns/1/earlier", "mlruns/2"):
+        (project / experiment).mkdir(parents=True)
+        (project / experiment / "meta.yaml").write_text(experiment)
+    assert run(project, "os.mkdir('mlruns/1/run'); Path('mlruns/1/run/loss').touch()") == (
+        "",
+        ["loss", "meta.yaml"],
+        [],
+    )
+    assert (project / "runs/site/work/project/mlruns/1/meta.yaml").read_text() == "mlruns/1"
+
+
+@pytest.mark.slow
+def test_mirrors_add_no_cache_of_their_own_to_that_of_datasets(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(project.parent / ".cache"))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    (project / "rows.csv").write_text("x\n0\n1\n")
+    code = """
+import datasets
+datasets.disable_progress_bars()
+load = lambda name: datasets.load_dataset("csv", data_files=str(name), split="train")
+for number in "01":  # as two sites
+    os.environ["P2PCODISTILL_SITE_NUMBER"] = number
+    own = load(HOME / "rows.csv").filter(lambda row: row["x"] == int(os.environ["P2PCODISTILL_SITE_NUMBER"]))
+    assert own["x"] == [int(number)]
+assert load("rows.csv").map(lambda row: {"y": 5})["y"] == [5, 5]
+Path("rows.csv").write_text("x\\n2\\n")
+assert load("rows.csv")["x"] == [2]
+"""
+    assert run(project, code) == ("", ["rows.csv"], [])
+    assert sorted(path.name[:5] for path in project.parent.rglob("*.arrow")) == ["cache", "cache", "csv-t"]
+
+
 def test_new_files_that_all_runs_share_are_named(project: Path) -> None:
     code = f"for step in 5, 5: open(f'{project.parent}/scratch{{step}}.pt', 'w'); open('photos/index', 'w')"
     assert run(project, code) == ("", [], ["index", "scratch5.pt"])

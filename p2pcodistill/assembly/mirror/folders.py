@@ -15,12 +15,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs, leads_to_runs
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.dataset_caches import CACHE_FOLDER
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
 from p2pcodistill.core.files.private import make_folder
 
 _WORK_FOLDER = "work"
+_DESCRIPTIONS = {"meta.yaml", "zarr.json", ".zgroup", ".zarray"}
+"""The files by which MLflow and Zarr know their folders."""
 _MAX_MIRRORED_FILES = 2000
 """Of one folder of the project. It is mirrored whole or not at all, because `os.walk` passes over links to folders."""
 
@@ -62,6 +65,7 @@ def own_folder(
         yield own
     finally:
         mirror.remove_unchanged()
+        shutil.rmtree(site_folder / CACHE_FOLDER, ignore_errors=True)
 
 
 def project_paths(started_in: Path, run_root: Path, named: Collection[Path]) -> Iterator[tuple[Path, Way]]:
@@ -150,13 +154,21 @@ class _Mirror:
         return True
 
     def remove_unchanged(self) -> None:
+        """A folder that stays keeps its copies of `_DESCRIPTIONS`, without which tools could not open what is in it."""
+        descriptions: dict[Path, list[Path]] = {folder: [] for folder in self._folders}
         for own, stamp in self._files.items():
             with suppress(OSError):
-                if _stamp(own) == stamp:
+                if _stamp(own) != stamp:
+                    continue
+                if own.name in _DESCRIPTIONS and own.parent in descriptions and not own.is_symlink():
+                    descriptions[own.parent].append(own)
+                else:
                     own.unlink()
-        for own in reversed(self._folders):
+        for folder, files in reversed(descriptions.items()):
             with suppress(OSError):
-                own.rmdir()
+                for file in files if {*entries(folder)} == {*files} else ():
+                    file.unlink()
+                folder.rmdir()
 
 
 def _stands_for(own: Path, source: Path) -> bool:

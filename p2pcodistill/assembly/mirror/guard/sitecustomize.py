@@ -13,13 +13,13 @@ from importlib.util import module_from_spec
 from pathlib import Path
 
 GUARD_VARIABLE = "P2PCODISTILL_GUARD"
-"""The arguments of `Run`, a `temporary` folder for programs, and the folder of any `snapshot`, as JSON."""
+"""The arguments of `Run`, and the folder of any `snapshot`, as JSON."""
 
 
 def _install() -> None:
     if GUARD_VARIABLE in os.environ:
         told = json.loads(os.environ[GUARD_VARIABLE])
-        temporary, snapshot = told.pop("temporary"), told.pop("snapshot")
+        temporary, snapshot = told["temporary"], told.pop("snapshot")
         with contextlib.suppress(
             OSError
         ):  # `Originals` knows a fork by this, as /proc shows its template's variables

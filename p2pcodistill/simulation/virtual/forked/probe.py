@@ -20,7 +20,7 @@ NUM_STEPS = 2
 _CONTEXT_BYTES = 250 << 20
 """A low estimate of a CUDA context, which PyTorch does not count."""
 _FOOTPRINT_FILE = "footprint.json"
-_PRIVATE_LINE = re.compile(r"^Private_Dirty:\s+(\d+) kB$", re.MULTILINE)
+_SIZE_LINE = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
 _QUERY_GPUS = ("nvidia-smi", "--query-gpu=memory.free", "--format=csv,noheader,nounits")
 
 
@@ -53,7 +53,7 @@ class Probe:
         on_gpu = turn.gpu_bytes and self._free_gpu_bytes is not None
         footprint = Footprint(
             num_trained=self.num_trained,
-            host_bytes=_private_bytes(pid),
+            host_bytes=_added_bytes(pid),
             free_host_bytes=self._free_host_bytes,
             gpu_bytes=turn.gpu_bytes + _CONTEXT_BYTES if on_gpu else 0,
             free_gpu_bytes=self._free_gpu_bytes or 0,
@@ -71,16 +71,31 @@ def read_footprint(template: str) -> Footprint | None:
     return Footprint.model_validate_json(file.read_bytes()) if file.exists() else None
 
 
-def _private_bytes(pid: int) -> int:
-    """What the process and its children have written to, which they share with no other fork. Pages that they have only read
-    are shared."""
+def _added_bytes(pid: int) -> int:
+    """What a script and its children take beyond their template. Each counts with its share of the pages that they have in
+    common, such as a data set in the workers of a `DataLoader`, and without its share of the template's."""
     num_bytes = 0
     with contextlib.suppress(psutil.Error):  # it has just ended
-        for each in (script := psutil.Process(pid), *script.children(recursive=True)):
-            with contextlib.suppress(OSError):
-                lines = Path(f"/proc/{each.pid}/smaps_rollup").read_text()
-                num_bytes += sum(1024 * int(kb) for kb in _PRIVATE_LINE.findall(lines))
+        script = psutil.Process(pid)
+        private_bytes, proportional_bytes = _memory_of(script.ppid())
+        inherited_bytes, command = max(0, proportional_bytes - private_bytes), script.cmdline()
+        for each in (script, *script.children(recursive=True)):
+            with contextlib.suppress(psutil.Error):
+                private_bytes, proportional_bytes = _memory_of(each.pid)
+                num_bytes += max(
+                    private_bytes, proportional_bytes - inherited_bytes * (each.cmdline() == command)
+                )
     return num_bytes
+
+
+def _memory_of(pid: int) -> tuple[int, int]:
+    """The bytes that only this process has written to, and its proportional set size without files."""
+    try:
+        lines = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    except OSError:
+        return 0, 0
+    sizes = {name: 1024 * int(kb) for name, kb in _SIZE_LINE.findall(lines)}
+    return sizes.get("Private_Dirty", 0), sizes.get("Pss_Anon", 0) + sizes.get("Pss_Shmem", 0)
 
 
 def _least_free_bytes(gpus: Sequence[str]) -> int | None:

@@ -80,6 +80,15 @@ def has_changed(path: Path, launches: Sequence[Sequence[float]]) -> bool:
     return any(begin <= at_s <= end for begin, end in launches for at_s in (status.st_mtime, status.st_ctime))
 
 
+def is_unchanged_copy(copy: Path, original: Path) -> bool:
+    """Whether both have the same size and modification time, as after `shutil.copy2` or through a link."""
+    try:
+        one, other = copy.stat(), original.stat()
+    except OSError:
+        return False
+    return (one.st_size, one.st_mtime_ns) == (other.st_size, other.st_mtime_ns)
+
+
 def birth_s(path: Path) -> float:
     """When the file was made, or, if the file system does not tell, when its status last changed."""
     statx, answer = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)

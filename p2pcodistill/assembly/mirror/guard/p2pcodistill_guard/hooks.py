@@ -14,8 +14,8 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from . import natives, reads, sources, sqlite, writes
-from .files import is_bytecode, path_of
+from . import dataset_caches, natives, reads, sources, sqlite, writes
+from .files import is_bytecode, is_unchanged_copy, path_of
 from .folds import Fold
 from .run import Run, real
 from .wrapping import Wrapper, Wrapping
@@ -34,8 +34,9 @@ class Guard:
     """Watches one process of `run`, which a simulation has mirrored from its `snapshot`."""
 
     def __init__(self, run: Run, snapshot: Path | None = None) -> None:
+        self._snapshot = snapshot
         self._sources = sources.Sources(run, snapshot) if snapshot else None
-        self._run, self._thread = run, threading.local()
+        self.run, self._thread = run, threading.local()
         self._fold = Fold(run) if run.folder.parent == run.journal.folder else None
         self._last_protected: Path | None = None
 
@@ -77,13 +78,23 @@ class Guard:
         """Whether the script may open `path` to change a part of it. If not, the caller has to protect the file."""
         with self._busy():
             try:
-                writes.before_write(self._run, path, "transact" if is_database else "update")
+                writes.before_write(self.run, path, "transact" if is_database else "update")
             except writes.GuardPermissionError:
                 if not path.exists():
                     raise
                 self._last_protected = real(path)
                 return False
         return True
+
+    def common_name(self, name: str) -> str:
+        """The original or the snapshot's copy, if `name` is in the mirror and has the same content; otherwise `name`."""
+        if (path := Path(os.path.normpath(name))).is_relative_to(self.run.mirror):
+            self.audit("open", (path, None, os.O_RDONLY))
+            original = "/" / path.relative_to(self.run.mirror)
+            for each in (original, *([sources.copy_of(self._snapshot, original)] if self._snapshot else [])):
+                if is_unchanged_copy(path, each):
+                    return str(each)
+        return name
 
     @contextlib.contextmanager
     def _busy(self) -> Iterator[None]:
@@ -109,7 +120,7 @@ class Guard:
         if path is not None:
             self._before_read(path, is_database=True)
             if not sqlite.is_read_only(parameters):
-                writes.before_write(self._run, path, "transact")
+                writes.before_write(self.run, path, "transact")
 
     def _before(self, event: str, path: Path, arguments: tuple[Any, ...]) -> None:
         if event == "open":
@@ -117,44 +128,44 @@ class Guard:
         elif event == "cpython.run_file":
             self._before_read(path, is_database=False)
         elif event == "os.truncate":
-            writes.before_write(self._run, path, "remove")
+            writes.before_write(self.run, path, "remove")
         elif arguments[-1] not in (-1, None):
             return  # the path is relative to an open folder, as within `rmtree`
         elif event in _RENEWING:  # a hard link would let the script write later
-            writes.before_write(self._run, path, "update" if event == "os.link" else "touch")
+            writes.before_write(self.run, path, "update" if event == "os.link" else "touch")
         elif event == "os.mkdir":
-            writes.before_making(self._run, path)
+            writes.before_making(self.run, path)
         elif event == "os.rename":
-            writes.before_move(self._run, path, target := Path(os.fsdecode(arguments[1])).absolute())
+            writes.before_move(self.run, path, target := Path(os.fsdecode(arguments[1])).absolute())
             if self._fold:
                 self._fold.before_replacing(target)
         else:
-            writes.before_removal(self._run, path)
+            writes.before_removal(self.run, path)
 
     def _before_open(self, path: Path, flags: int) -> None:
         if flags & os.O_EXCL:
-            writes.before_making(self._run, path)
+            writes.before_making(self.run, path)
         elif flags & os.O_TRUNC:
-            writes.before_write(self._run, path, "replace")
+            writes.before_write(self.run, path, "replace")
             if self._fold:
                 self._fold.before_replacing(path)
         else:
             if not flags & os.O_WRONLY:
                 self._before_read(path, is_database=False)
             if flags & (os.O_WRONLY | os.O_RDWR):
-                writes.before_write(self._run, path, "append" if flags & os.O_APPEND else "update")
+                writes.before_write(self.run, path, "append" if flags & os.O_APPEND else "update")
 
     def _before_read(self, path: Path, *, is_database: bool) -> None:
         if self._sources is not None:
             self._sources.note_read(path)
-        path = self._run.copied.get(path, path)
+        path = self.run.copied.get(path, path)
         with contextlib.suppress(OSError):  # another process has just removed it
             if self._fold:
                 self._fold.before_read(path)
-            if reads.is_inherited(self._run, path, is_database=is_database):
+            if reads.is_inherited(self.run, path, is_database=is_database):
                 if self._fold:
                     self._fold.inherit(path)
-                reads.note_inherited(self._run, path)
+                reads.note_inherited(self.run, path)
 
     def _load(self, load: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
         loaded, file = (
@@ -176,6 +187,7 @@ def wrap_natives() -> Wrapping:
     return Wrapping(
         [
             *natives.WRAPPERS,
+            *dataset_caches.WRAPPERS,
             sqlite.WRAPPER,
             Wrapper("torch.serialization", "load", Guard._load),
             Wrapper("safetensors.torch", "load_file", Guard._load),

@@ -12,7 +12,8 @@ from .journal import Journal
 
 class Run:
     """A run in `mirror`, since the Unix time `since_s`. The user's project lies below `roots`, of which the first is the
-    working folder. All runs have the same `journal` and `shared` folders. `launches` are the times of earlier ones."""
+    working folder. All runs have the same `journal` and `shared` folders. `launches` are the times of earlier ones.
+    The folder `temporary` holds those of simulated sites and of programs."""
 
     def __init__(
         self,
@@ -23,12 +24,13 @@ class Run:
         journal: str,
         since_s: float,
         launches: Sequence[Sequence[float]],
+        temporary: str,
     ) -> None:
         self.mirror = Path(mirror).resolve()
         self.folder, self.project = self.mirror.parent, Path(roots[0])
         self.journal = Journal(Path(journal))
         self.name = self.journal.name_of(self.folder)
-        self.launches = launches
+        self.launches, self.temporary = launches, temporary
         self.copied: dict[Path, Path] = {}
         """The originals of the links that this process has turned into copies."""
         self._roots, self._shared, self._since_s = roots, shared, since_s
@@ -37,6 +39,10 @@ class Run:
         """Whether `path` leads into the run's folder. The journal and a study's privacy ledger count, too."""
         is_common = ".ledgers" in (path.suffix, path.parent.suffix) or path == self.journal.file
         return is_common or real(path).is_relative_to(self.folder)
+
+    def is_private(self, path: Path) -> bool:
+        """Whether no other run names a file by this absolute `path`."""
+        return path.is_relative_to(self.folder) or path.is_relative_to(self.temporary)
 
     def writer_of(self, path: Path) -> str | None:
         """The run that has made `path`; None if the user or native code has."""
