@@ -26,6 +26,7 @@ from p2pcodistill.simulation.forking.template import CAN_FORK
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts import gpu_states
 from p2pcodistill.simulation.scripts.job import originals_of
 from p2pcodistill.simulation.scripts.memory import Footprint
 from p2pcodistill.simulation.virtual.forked import cores, probe, run_ahead
@@ -371,14 +372,36 @@ def test_memory_that_a_site_shares_with_its_workers_counts_once_and_the_template
     assert taken_mib[0] < 100 and 170 < taken_mib[1] - taken_mib[0] < 300, taken_mib
 
 
-def test_only_the_sites_own_gpus_and_tensors_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = 'test "$0" = --id=2,3 && printf "9000\\n4000\\n"'
-    monkeypatch.setattr(probe, "_QUERY_GPUS", ("sh", "-c", answer))
+def test_a_context_is_what_the_gpus_lose_and_only_gpus_with_room_are_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_free(first_mib: int, second_mib: int) -> None:
+        rows = enumerate([1, first_mib, second_mib, 100, 3900])
+        (tmp_path / "gpus").write_text(
+            "".join(f"{n}, GPU-{n}ab, {mib}, Exclusive_Process\n" for n, mib in rows)
+        )
+
+    monkeypatch.setattr(gpu_states, "_QUERY", ("cat", tmp_path / "gpus"))
+    monkeypatch.setenv("CUDA_MPS_PIPE_DIRECTORY", str(tmp_path))
+    set_free(9000, 4000)
     seen: list[Footprint] = []
-    measure = probe.Probe(str(tmp_path), ["2", "3", "5"], 2, seen.append)
-    for step, gpu_bytes in enumerate((0, 750 << 20)):
-        measure.note_turn(os.getpid(), Turn([], 0.0, None, step, gpu_bytes))
-    assert [(each.gpu_bytes >> 20, each.free_gpu_bytes >> 20) for each in seen] == [(0, 4000), (1000, 4000)]
+    measure = probe.Probe(str(tmp_path), ["1", "2", "3", "GPU-4a"], 2, seen.append)
+    # Two sites join with a context of 400 MiB each, and the first one's step loads 150 MiB of kernels.
+    for pid, step, reserved_mib, free_mib in (
+        (os.getpid(), 0, 100, (8500, 4000)),
+        (os.getppid(), 0, 100, (8500, 3500)),
+        (os.getpid(), 1, 750, (7700, 3500)),
+    ):
+        set_free(*free_mib)
+        measure.note_turn(pid, Turn([], 0.0, None, step, reserved_mib << 20))
+    assert [each.gpu_bytes >> 20 for each in seen] == [500, 1300]
+    assert (seen[1].gpus, seen[1].free_gpu_bytes >> 20, seen[1].is_exclusive) == (
+        ("1", "2", "GPU-4a"),
+        3900,
+        True,
+    )
+    (tmp_path / "control").touch()
+    assert not gpu_states.gpu_states(["1"])["1"].is_exclusive and not gpu_states.gpu_states(["1", "MIG-7"])
 
 
 def test_a_sleep_is_real_and_leaves_its_core_to_other_sites(project: Project) -> None:

@@ -21,7 +21,7 @@ ON_GPUS = Footprint(
     free_host_bytes=100 * GB,
     gpu_bytes=6 * GB,
     free_gpu_bytes=16 * GB,
-    num_gpus=3,
+    gpus=("0", "1", "2"),
 )
 
 
@@ -66,3 +66,12 @@ def test_a_refusal_names_the_most_sites_that_fit(
 def test_sites_that_can_run_in_turn_always_fit_but_not_all_at_once(arm: dict[str, str]) -> None:
     assert not refusal(ON_GPUS, 64, **arm)
     assert max_sites_at_once(ON_GPUS, scenario_of(64, **arm)) == 3
+
+
+def test_gpus_in_exclusive_mode_are_not_shared() -> None:
+    exclusive, three, four = ON_GPUS.model_copy(update={"is_exclusive": True}), scenario_of(3), scenario_of(4)
+    require_room(exclusive, three, three.arms[0])
+    require_room(exclusive.model_copy(update={"gpu_bytes": 0}), four, four.arms[0])
+    with pytest.raises(ConfigError, match=r"3 GPU.* exclusive compute mode"):
+        require_room(exclusive, four, four.arms[0])
+    assert max_sites_at_once(exclusive, three) == 1 < max_sites_at_once(ON_GPUS, three)

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
+from p2pcodistill.core.distributed.devices import has_arrived
 from p2pcodistill.core.distributed.shards import to_local
 
 _NUM_RUNS, _RUN = 16, 32
@@ -105,7 +106,7 @@ class _Watch:
         """Whether updates are now known to erase the writes."""
         steps = self._steps
         steps.append(_Step(sample := self._sample(), sample))
-        while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or arrived.query()):  # type: ignore[no-untyped-call]
+        while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or has_arrived(arrived)):
             self._num_erased += self._is_erased(steps.popleft(), steps[0], steps[1].updated.runs)
         return self._num_erased >= _MIN_ERASED + 2 * self._num_traces
 

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from p2pcodistill.core.codistill.exchange import Exchange, TotalsExchange
 from p2pcodistill.core.codistill.wiring import CodistillerComponents
-from p2pcodistill.core.distributed.devices import record_event
+from p2pcodistill.core.distributed.devices import has_arrived, record_event
 from p2pcodistill.core.models.subclasses import strip_metadata
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
@@ -39,7 +39,7 @@ class _HostScalar:
             self._in_flight.clear()
 
     def _collect(self) -> None:
-        while self._in_flight and self._in_flight[0][1].query():  # type: ignore[no-untyped-call]
+        while self._in_flight and has_arrived(self._in_flight[0][1]):
             self._newest = self._in_flight.popleft()[0]
 
     def read(self) -> float | None:

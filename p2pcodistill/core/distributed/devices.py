@@ -4,10 +4,13 @@ captured, during which hooks must not read tensors."""
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Callable, Iterator
 
 import torch
 from torch import nn
+
+_waits_for_events = threading.Event()
 
 
 def gpu_of(model: nn.Module) -> torch.device | None:
@@ -32,6 +35,29 @@ def record_event(stream: torch.cuda.Stream) -> torch.cuda.Event:
     event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
     event.record(stream)
     return event
+
+
+def has_arrived(event: torch.cuda.Event) -> bool:
+    """Whether the device has reached `event`. Use this wherever the answer can change a result: see `waiting_for_events`."""
+    if _waits_for_events.is_set():
+        event.synchronize()
+        return True
+    return event.query()  # type: ignore[no-untyped-call,no-any-return]
+
+
+def wait_for_events() -> None:
+    """From now on, `has_arrived` waits. A simulation has to repeat its results, however busy its GPU is."""
+    _waits_for_events.set()
+
+
+@contextlib.contextmanager
+def waiting_for_events() -> Iterator[None]:
+    """`wait_for_events`, in this context only."""
+    wait_for_events()
+    try:
+        yield
+    finally:
+        _waits_for_events.clear()
 
 
 def thread_initializer() -> Callable[[], None]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.distributed.devices import record_event
+from p2pcodistill.core.distributed.devices import has_arrived, record_event
 
 
 class _Loop:
@@ -21,7 +21,7 @@ class _Loop:
 
     @property
     def overwrites(self) -> bool:
-        if self._arriving is not None and self._arriving[1].query():  # type: ignore[no-untyped-call]
+        if self._arriving is not None and has_arrived(self._arriving[1]):
             self._overwrites, self._arriving = self._overwrites or bool(self._arriving[0]), None
         return self._overwrites
 

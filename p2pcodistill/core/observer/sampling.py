@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.stacks import without_autocast
-from p2pcodistill.core.distributed.devices import record_event
+from p2pcodistill.core.distributed.devices import has_arrived, record_event
 
 type Values = NDArray[np.float32]
 type Mask = NDArray[np.bool_]
@@ -152,8 +152,8 @@ class HostCopy:
                 self._tensors[index] = part
 
     def has_arrived(self) -> bool:
-        """Does not wait."""
-        return all(each.query() for each in self._events)  # type: ignore[no-untyped-call]
+        """Only waits in a simulation."""
+        return all(map(has_arrived, self._events))
 
     def wait(self) -> None:
         """From any thread."""

@@ -13,6 +13,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.distributed.devices import has_arrived
+
 
 class GateCounts(NamedTuple):
     """One teacher's statistics over some batches."""
@@ -115,7 +117,7 @@ class GateAccumulator:
 
     def _take_arrived(self, arriving: Tensor) -> Tensor:
         taken = torch.zeros_like(arriving)
-        if self._arrival is not None and self._arrival.query():  # type: ignore[no-untyped-call]
+        if self._arrival is not None and has_arrived(self._arrival):
             taken.copy_(arriving)
             count_as_earlier(taken, self._renewed)
             taken[list(self._cleared)] = 0.0

@@ -24,8 +24,11 @@ class Footprint(StrictModel):
     free_host_bytes: int
     gpu_bytes: int = 0
     free_gpu_bytes: int = 0
-    """On the fullest GPU."""
-    num_gpus: int = 0
+    """On the fullest of the `gpus`."""
+    gpus: tuple[str, ...] = ()
+    """Those that jobs may use, if their memory is known."""
+    is_exclusive: bool = False
+    """Whether one of them allows only one process."""
 
 
 class _Memory(NamedTuple):
@@ -54,7 +57,7 @@ def _scarcest(footprint: Footprint, has_global_model: bool, num_others: int) -> 
     if not on_gpu:
         return host
     gpu = _Memory(
-        "GPU memory", footprint.gpu_bytes + models_bytes, footprint.free_gpu_bytes, footprint.num_gpus
+        "GPU memory", footprint.gpu_bytes + models_bytes, footprint.free_gpu_bytes, len(footprint.gpus)
     )
     return min(host, gpu, key=lambda memory: memory.num_sites)
 
@@ -77,6 +80,12 @@ def require_room(footprint: Footprint, scenario: ScenarioConfig, arm: ArmConfig)
     if not arm.has_graph:  # its sites can run one after the other
         return
     num_sites, memory_for = len(scenario.components_of(arm)[0]), _memory_for(footprint, scenario, arm)
+    if footprint.gpu_bytes and footprint.is_exclusive and num_sites > len(footprint.gpus):
+        raise ConfigError(
+            f"the {num_sites} sites of the arm {arm.name!r} would share {len(footprint.gpus)} GPU(s) in exclusive "
+            "compute mode, which allows one process each: use no more sites than GPUs, start NVIDIA's MPS, or add "
+            "--set group.device=cpu"
+        )
     if (memory := memory_for(num_sites)).num_sites >= num_sites:
         return
     num_fitting = bisect.bisect(range(1, num_sites), False, key=lambda n: memory_for(n).num_sites < n)
@@ -92,6 +101,8 @@ def require_room(footprint: Footprint, scenario: ScenarioConfig, arm: ArmConfig)
 
 def max_sites_at_once(footprint: Footprint, scenario: ScenarioConfig) -> int:
     """How many sites of any arms may run side by side. This leaves half of the memory for what they take later."""
+    if footprint.gpu_bytes and footprint.is_exclusive:
+        return 1  # so one job runs at a time
     memories = (
         _memory_for(footprint, scenario, arm)(len(scenario.components_of(arm)[0])) for arm in scenario.arms
     )

@@ -175,6 +175,7 @@ def _run_scripts(job: Job, scenario: ScenarioConfig, folder: Path, logs: Virtual
             probe = Probe(setup.template, setup.gpus, len(scenario.sites), check)
         else:
             check(footprint)
+            setup = setup.model_copy(update={"gpus": footprint.gpus or setup.gpus})
     places = _lay_out(job, scenario, folder)
     ForkedJob(job, scenario, folder, places, logs, setup=setup, seat=seat, probe=probe).run()
 
@@ -182,16 +183,18 @@ def _run_scripts(job: Job, scenario: ScenarioConfig, folder: Path, logs: Virtual
 def _train(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:
     import torch  # late, with all that trains: synthetic jobs do not need it
 
+    from p2pcodistill.core.distributed.devices import waiting_for_events
     from p2pcodistill.simulation.virtual.training_job import TrainingJob
 
     places = _lay_out(job, scenario, folder)
     torch.set_num_threads(job.num_threads)
-    if job.arm.of_kind.module is None:
-        TrainingJob(job, scenario.of_arm(job.arm), folder, places, logs).run()
-    else:
-        from p2pcodistill.simulation.arms.run import ArmRun, run_arm
+    with waiting_for_events():
+        if job.arm.of_kind.module is None:
+            TrainingJob(job, scenario.of_arm(job.arm), folder, places, logs).run()
+        else:
+            from p2pcodistill.simulation.arms.run import ArmRun, run_arm
 
-        run_arm(ArmRun(job, scenario, folder, places, logs))
+            run_arm(ArmRun(job, scenario, folder, places, logs))
 
 
 if __name__ == "__main__":

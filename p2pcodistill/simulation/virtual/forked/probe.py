@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -12,16 +11,18 @@ import psutil
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.host_memory import spare_bytes
+from p2pcodistill.simulation.scripts.gpu_states import gpu_states
 from p2pcodistill.simulation.scripts.memory import Footprint
 from p2pcodistill.simulation.virtual.forked.meeting import Turn
 
 NUM_STEPS = 2
 """By then, the gradients and the optimizer's state exist, and a step has run beside them."""
-_CONTEXT_BYTES = 250 << 20
-"""A low estimate of a CUDA context, which PyTorch does not count."""
+_MIN_CONTEXT_BYTES, _MAX_CONTEXT_BYTES = 250 << 20, 2 << 30
+"""The bounds of a CUDA context. Other programs may take or free memory while it is measured."""
+_MIN_FREE_SHARE = 0.9
+"""A further GPU is only used if it has this share of the memory that is free on the fullest of the first ones."""
 _FOOTPRINT_FILE = "footprint.json"
 _SIZE_LINE = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
-_QUERY_GPUS = ("nvidia-smi", "--query-gpu=memory.free", "--format=csv,noheader,nounits")
 
 
 class Probe:
@@ -33,9 +34,17 @@ class Probe:
     def __init__(
         self, template: str, gpus: Sequence[str], num_sites: int, check: Callable[[Footprint], None]
     ) -> None:
-        self._file, self._check, self._num_gpus = Path(template, _FOOTPRINT_FILE), check, len(gpus)
+        self._file, self._check = Path(template, _FOOTPRINT_FILE), check
         self._free_host_bytes = spare_bytes()
-        self._free_gpu_bytes = _least_free_bytes(gpus[:num_sites]) if gpus else None
+        states = gpu_states(gpus) if gpus else {}
+        # Jobs that run side by side take further GPUs than the first job does.
+        least_bytes = min((states[name].free_bytes for name in gpus[:num_sites] if name in states), default=0)
+        self._gpus = {
+            name: each for name, each in states.items() if each.free_bytes >= _MIN_FREE_SHARE * least_bytes
+        }
+        self._unreserved_bytes = sum(each.free_bytes for each in self._gpus.values())
+        self._reserved_bytes: dict[int, int] = {}  # by the script's process
+        self._context_bytes = 0
         self._num_steps = -1
         self._is_over = False
         self.num_trained = 0
@@ -47,22 +56,41 @@ class Probe:
 
     def note_turn(self, pid: int, turn: Turn) -> None:
         """The script in the process `pid` has ended this `turn`, and stands still."""
-        if self._is_over or turn.num_steps <= self._num_steps:
+        if self._is_over:
+            return
+        if self._gpus and self._num_steps < 1:
+            self._measure_context(pid, turn)
+        if turn.num_steps <= self._num_steps:
             return
         self._num_steps = turn.num_steps
-        on_gpu = turn.gpu_bytes and self._free_gpu_bytes is not None
+        context_bytes = min(max(self._context_bytes, _MIN_CONTEXT_BYTES), _MAX_CONTEXT_BYTES)
         footprint = Footprint(
             num_trained=self.num_trained,
             host_bytes=_added_bytes(pid),
             free_host_bytes=self._free_host_bytes,
-            gpu_bytes=turn.gpu_bytes + _CONTEXT_BYTES if on_gpu else 0,
-            free_gpu_bytes=self._free_gpu_bytes or 0,
-            num_gpus=self._num_gpus,
+            gpu_bytes=turn.gpu_bytes + context_bytes if turn.gpu_bytes and self._gpus else 0,
+            free_gpu_bytes=min((each.free_bytes for each in self._gpus.values()), default=0),
+            gpus=tuple(self._gpus),
+            is_exclusive=any(each.is_exclusive for each in self._gpus.values()),
         )
         self._check(footprint)
         if turn.num_steps >= NUM_STEPS and self.num_trained:
             write_durably(self._file, footprint.model_dump_json().encode())
             self._is_over = True
+
+    def _measure_context(self, pid: int, turn: Turn) -> None:
+        """PyTorch does not count the CUDA context, which grows as kernels are loaded. It is what the GPUs lose beyond
+        PyTorch's reservations in the turns that run alone: the first to join, and the first to make a step."""
+        is_measured = turn.num_steps > self._num_steps
+        if not is_measured and self._reserved_bytes.get(pid, 0) == turn.gpu_bytes:
+            return
+        self._reserved_bytes[pid] = turn.gpu_bytes
+        if states := gpu_states([*self._gpus]):
+            unreserved_bytes = sum(each.free_bytes for each in states.values()) + sum(
+                self._reserved_bytes.values()
+            )
+            self._context_bytes += (self._unreserved_bytes - unreserved_bytes) * is_measured
+            self._unreserved_bytes = unreserved_bytes
 
 
 def read_footprint(template: str) -> Footprint | None:
@@ -96,13 +124,3 @@ def _memory_of(pid: int) -> tuple[int, int]:
         return 0, 0
     sizes = {name: 1024 * int(kb) for name, kb in _SIZE_LINE.findall(lines)}
     return sizes.get("Private_Dirty", 0), sizes.get("Pss_Anon", 0) + sizes.get("Pss_Shmem", 0)
-
-
-def _least_free_bytes(gpus: Sequence[str]) -> int | None:
-    """On any of these GPUs; None without NVIDIA's tool. PyTorch would need a CUDA context of its own to ask."""
-    command = [*_QUERY_GPUS, f"--id={','.join(gpus)}"]
-    try:
-        listed = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
-        return min(int(mebibytes) << 20 for mebibytes in listed.split())
-    except OSError, subprocess.SubprocessError, ValueError:
-        return None

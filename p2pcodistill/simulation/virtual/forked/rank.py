@@ -15,6 +15,7 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
 from p2pcodistill.core.codistill.exchange import ExchangeInbox
 from p2pcodistill.core.config.site import LaunchSpec
+from p2pcodistill.core.distributed.devices import wait_for_events
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.link import LaunchLink
 from p2pcodistill.core.group.link_messages import (
@@ -99,6 +100,7 @@ class ForkTime:
 
     def connect(self, node: LaunchSpec, /, **options: Any) -> GroupExchange:
         """See `VirtualTime`."""
+        wait_for_events()
         machine = Machine(
             lambda: self._now_s, lambda _name: _Inline(self._spend), self._outbox.create, self._wait
         )
