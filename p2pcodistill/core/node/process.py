@@ -33,15 +33,11 @@ from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.finished_run import leaves_weights
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import (
-    ChainBroken,
-    EventHappened,
-    Finishing,
-    FinishRecorded,
     FrameReady,
-    Left,
     ReferenceReady,
     Welcome,
 )
+from p2pcodistill.core.node.dispatch import Dispatcher
 from p2pcodistill.core.node.full_disk import FullDiskRetries
 from p2pcodistill.core.node.linger import linger, wait_until, wait_until_delivered
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
@@ -71,12 +67,6 @@ from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.state.totals import RunTotals
-from p2pcodistill.core.telemetry.training_events import (
-    AttemptBegun,
-    OnlyTeaches,
-    TeacherSwapped,
-    TrainingInterrupted,
-)
 from p2pcodistill.core.transport.buffers import keep_freed_buffers
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
@@ -510,32 +500,16 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
         return Welcome(offers.newest(), known, void, finished, attempts, totals)
 
     async def _hear(self, message: RankNews) -> None:
-        match message:
-            case EventHappened(record):
-                self._events.write_record(record)
-                event = self._features.state_type.event_types.from_record(record)
-                if isinstance(event, AttemptBegun | OnlyTeaches | TeacherSwapped):
-                    await self._site.feed(gossip.RanksReported(event))
-                elif isinstance(event, TrainingInterrupted):
-                    await self._site.feed(gossip.RanksStopped(on_purpose=True, is_interrupt=True))
-            case FrameReady() | ReferenceReady():
-                self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
-            case ChainBroken():
-                await self._site.break_chain(message)
-            case Finishing():
-                try:
-                    if not self._stop.is_interrupting:
-                        self._events.write(ResultFixed())
-                        await asyncio.to_thread(self._events.sync)
-                finally:
-                    await self._workers.send(FinishRecorded())
-            case Left():
-                await self._site.feed(gossip.KeyframeUnavailable())
-                # Otherwise, the script may still evaluate its model.
-                if not (self.state.has_finished or self.state.is_fixed):
-                    await self._site.feed(gossip.RanksStopped())
-            case _:
-                await self._site.pass_to_services(message)
+        dispatcher = Dispatcher(self.state, self._events.write_record, self._submit, self._fix_result)
+        await dispatcher.dispatch(self._site, message)
+
+    def _submit(self, ready: FrameReady | ReferenceReady) -> None:
+        self._site.signer.submit(ready, self._folder.outbox / Path(ready.path).name)
+
+    async def _fix_result(self) -> None:
+        if not self._stop.is_interrupting:
+            self._events.write(ResultFixed())
+            await asyncio.to_thread(self._events.sync)
 
     # --- the site --------------------------------------------------------------------------------------------------
 

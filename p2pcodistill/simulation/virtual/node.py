@@ -33,7 +33,9 @@ from p2pcodistill.core.group.link_messages import (
     VersionKnown,
     Welcome,
 )
+from p2pcodistill.core.node.dispatch import Dispatcher, for_gossip
 from p2pcodistill.core.node.site import TICK_S, SiteRuntime
+from p2pcodistill.core.node.workers.base import RankNews
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
@@ -46,9 +48,6 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.training_events import (
-    AttemptBegun,
-    OnlyTeaches,
-    TeacherSwapped,
     TrainingRefused,
 )
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
@@ -204,17 +203,21 @@ class VirtualNode:
         """The virtual time."""
         return self._clock.now_s
 
-    def report(self, event: Event) -> None:
+    def log(self, event: Event) -> None:
         """Add an event to this site's log, now."""
         if isinstance(event, TrainingRefused):
             self._refused_step = max(self._refused_step, event.step)
         self._around.on_event(self._clock.now_s, self.name, event)
-        if isinstance(event, AttemptBegun | OnlyTeaches | TeacherSwapped):
-            self._run(SiteRuntime.feed, gossip.RanksReported(event))
 
-    def feed(self, event: gossip.ProtocolEvent) -> None:
-        """Tell gossip what has become of the ranks."""
-        self._run(SiteRuntime.feed, event)
+    def report(self, event: Event) -> None:
+        """`log` an event, and pass it to gossip if it concerns that. This is for ranks that send no messages."""
+        self.log(event)
+        if (concerning := for_gossip(event)) is not None:
+            self._run(SiteRuntime.feed, concerning)
+
+    def dispatch(self, dispatcher: Dispatcher, message: RankNews) -> None:
+        """Take a message of a script's rank, as a real node does."""
+        self._run(dispatcher.dispatch, message)
 
     def welcome(self, *, may_resume: bool) -> Welcome:
         """The answer to ranks that join some time after their launch, as a real node gives it."""

@@ -9,13 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.checkpoint.offer import CheckpointOffer
-from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.group.link_messages import (
-    ChainBroken,
-    CheckpointWanted,
-    EventHappened,
-    Finishing,
-    FinishRecorded,
     FragmentArrived,
     FrameOffered,
     FrameReady,
@@ -23,16 +17,16 @@ from p2pcodistill.core.group.link_messages import (
     Left,
     NodeMessage,
     NodeOrder,
-    PaceTold,
     ReferenceReady,
-    ServiceRequest,
     StopRequested,
     decode_link_message,
     encode_link_message,
 )
+from p2pcodistill.core.node.dispatch import Dispatcher
+from p2pcodistill.core.node.workers.base import RankNews
 from p2pcodistill.core.node.workers.group_process import restart_delay_s
 from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted, ResultFixed
-from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.records import Record, to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.forked.cores import Cores, ScriptLaunch
@@ -198,30 +192,33 @@ class ScriptRanks:
     def _hear(self, launch: _Launch, data: bytes, frame: bytes | None) -> None:
         if launch is not self._launch:
             return
+        message = decode_link_message(data, launch.state.event_types)
+        if isinstance(message, Joined):
+            self._welcome(launch)
+        else:
+            assert isinstance(message, RankNews), "the fork sends no others"
+            self._dispatch(launch, message, frame)
+
+    def _dispatch(self, launch: _Launch, message: RankNews, frame: bytes | None = None) -> None:
         node, state = self._node, launch.state
-        match message := decode_link_message(data, state.event_types):
-            case EventHappened(record):
-                state.update(record)
-                self._has_checkpoints |= state.has_checkpoints
-                if isinstance(event := state.event_types.from_record(record), Evaluated):
-                    node.report_traffic()  # so that losses can also be compared over bytes
-                node.report(event)
-            case FrameReady() | ReferenceReady():
-                assert frame is not None, "the fork sends both together"
-                node.take(message, frame)
-            case ChainBroken():
-                node.break_chain(message)
-            case ServiceRequest() | CheckpointWanted() | PaceTold():
-                node.ask_service(message)
-            case Joined():
-                self._welcome(launch)
-            case Finishing():
-                if launch.on_stopped is None:
-                    state.update(to_record(ResultFixed()))
-                    node.report(ResultFixed())
-                self.obey(FinishRecorded())
-            case Left():
-                self._part(state)
+
+        def log(record: Record) -> None:
+            state.update(record)
+            self._has_checkpoints |= state.has_checkpoints
+            if isinstance(event := state.event_types.from_record(record), Evaluated):
+                node.report_traffic()  # so that losses can also be compared over bytes
+            node.log(event)
+
+        def submit(ready: FrameReady | ReferenceReady) -> None:
+            assert frame is not None, "the fork sends both together"
+            node.take(ready, frame)
+
+        async def fix_result() -> None:
+            if launch.on_stopped is None:
+                log(to_record(ResultFixed()))
+
+        node.is_heard &= not isinstance(message, Left)
+        node.dispatch(Dispatcher(state, log, submit, fix_result), message)
 
     def _welcome(self, launch: _Launch) -> None:
         node = self._node
@@ -231,14 +228,6 @@ class ScriptRanks:
         offers = tuple(launch.offered.add(offer, node.store) for offer in welcome.offers)
         self._send(launch, replace(welcome, offers=offers))
         node.is_heard = True
-
-    def _part(self, state: SiteState) -> None:
-        """The rank has left its node, or has died."""
-        if self._node.is_heard:
-            self._node.is_heard = False
-            self._node.feed(gossip.KeyframeUnavailable())
-            if not (state.has_finished or state.is_fixed):
-                self._node.feed(gossip.RanksStopped())
 
     # --- the end of a launch -------------------------------------------------------------------------------------------
 
@@ -258,7 +247,8 @@ class ScriptRanks:
     def _note_exit(self, launch: _Launch) -> None:
         assert launch.script.fork is not None, "it has ended"
         status, node = launch.script.fork.wait(), self._node
-        self._part(launch.state)
+        if node.is_heard:  # the rank has died without a word
+            self._dispatch(launch, Left())
         self.close()
         group, is_stopped = self._launches.group, launch.on_stopped is not None
         delay_s = restart_delay_s(group.restart_delay_s, self._num_restarts)
