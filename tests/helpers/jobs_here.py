@@ -8,13 +8,14 @@ import pytest
 
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual import job, pool
 
 
 class WorkerHere:
-    """Replaces a worker process: runs jobs in this process."""
+    """Replaces a worker: runs jobs in this process."""
 
-    def __init__(self, folder: Path, _log: Path, _lock: object, _environment: object) -> None:
+    def __init__(self, _scenario: ScenarioConfig, folder: Path, _lock: object, _environment: object) -> None:
         self.scenario, self.folder = load_scenario(folder / SCENARIO_FILE), folder
         self.statuses: dict[int, int] = {}
 

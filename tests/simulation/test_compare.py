@@ -4,7 +4,6 @@ import csv
 import io
 import json
 import signal
-import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +13,7 @@ import numpy as np
 import pytest
 from helpers import tiny_models
 from helpers.jobs_here import in_process
+from helpers.played_jobs import play_jobs
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
@@ -26,7 +26,6 @@ from p2pcodistill.simulation.comparison.run import ComparisonRequest, compare
 from p2pcodistill.simulation.comparison.units import SplitColumns, read_units
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.virtual import pool
 
 UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
 
@@ -137,7 +136,7 @@ def test_a_stopped_comparison_does_not_advise_a_resumption_that_would_test_no_mo
     patients: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = f"import os, signal; os.kill(os.getppid(), {signal.SIGINT:d}); signal.pause()"
-    monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", program))
+    play_jobs(monkeypatch, tmp_path / "job.py", program)
     (file := tmp_path / "task.toml").write_text('[task]\nname = "table"\nclasses = ["well", "ill"]\n')
     comparison, stream = ComparisonRequest(file, [patients], Dealing(), site_column="hospital"), io.StringIO()
     assert compare(comparison, run_root=tmp_path / "runs", stream=stream) == 128 + signal.SIGINT

@@ -318,13 +318,13 @@ def test_a_script_that_hangs_is_ended_with_its_programs(project: Project) -> Non
 def test_a_stopped_job_leaves_no_link_out_of_its_folder(project: Project) -> None:
     folder = project.folder / "runs" / "stopped"
     (folder / "arm-seed0").mkdir(parents=True)
-    write_scenario(project.scenario(AVERAGED, [["sleeps"]] * 2), None, folder)
+    scenario = write_scenario(project.scenario(AVERAGED, [["sleeps"]] * 2), None, folder)
 
     def links_out() -> list[Path]:
         return [path for path in folder.rglob("*") if not path.resolve().is_relative_to(folder.resolve())]
 
     with (folder / "lock").open("ab") as lock:
-        worker = Worker(folder, folder / "log", lock, project.template.environment)
+        worker = Worker(scenario, folder, lock, project.template.environment)
         try:
             worker.begin(0, seat=0, num_threads=1, log=folder / "log")
             while not links_out():

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import tomli_w
 from helpers.jobs_here import in_process
+from helpers.played_jobs import play_jobs
 
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
@@ -169,38 +170,24 @@ def test_a_run_that_was_killed_comes_to_what_one_that_was_not_comes_to(
 # --- jobs that are played --------------------------------------------------------------------------------------------
 
 PLAYED_JOBS = """
-import json, os, sys, threading, time
+import fcntl, json, sys, time
 from pathlib import Path
 
-_parent, folder = sys.argv[1:]
+folder, index, seat, num_threads = sys.argv[1:]
 pipes = Path(__file__).parent
-with (pipes / "processes").open("a") as processes:
-    print("one", file=processes)
-seats = set()
-
-def play(index, seat, name, logs, log):
-    if (pipes / "meet").exists():  # two at a time, or never
-        def order():
-            return [line.split()[0] for line in (pipes / "begun").read_text().splitlines()]
-        while len(order()) < order().index(name) // 2 * 2 + 2:
-            time.sleep(0.01)
-    if (pipes / "fail").exists() and name == (pipes / "fail").read_text():
-        Path(log).write_text("no room")
-        return os.write(1, f"{index} 1\\n".encode())
-    for log in logs:
-        Path(folder, log).parent.mkdir(parents=True)
-        Path(folder, log).write_text((pipes / "events").read_text())
-    seats.remove(seat)
-    os.write(1, f"{index} 0\\n".encode())
-
-for request in sys.stdin:
-    index, seat, num_threads, log = request.rstrip().split(" ", 3)
-    assert seat in {"0", "1"} - seats, "two jobs would share a GPU"
-    seats.add(seat)
-    name, logs = json.loads((pipes / "jobs").read_text())[int(index)]
-    with (pipes / "begun").open("a") as begun:
-        print(name, num_threads, file=begun)
-    threading.Thread(target=play, args=(index, seat, name, logs, log), daemon=True).start()
+assert seat in ("0", "1")
+fcntl.flock(lock := (pipes / f"seat-{seat}").open("a"), fcntl.LOCK_EX | fcntl.LOCK_NB)  # or two jobs would share a GPU
+name, logs = json.loads((pipes / "jobs").read_text())[int(index)]
+if (pipes / "meet").exists():  # two at a time, or never
+    def order():
+        return [line.split()[0] for line in (pipes / "begun").read_text().splitlines()]
+    while len(order()) < order().index(name) // 2 * 2 + 2:
+        time.sleep(0.01)
+if (pipes / "fail").exists() and name == (pipes / "fail").read_text():
+    sys.exit("no room")
+for log in logs:
+    Path(folder, log).parent.mkdir(parents=True)
+    Path(folder, log).write_text((pipes / "events").read_text())
 """
 
 
@@ -209,14 +196,21 @@ class PlayedJobs:
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder = folder
-        (folder / "job.py").write_text(PLAYED_JOBS)
         events = EventLog(folder / "events")
         events.write(TrainingStarted(0, 60, 1000, 1, "cpu", "float32"))
         events.write(Evaluated(60, 2.0, 0.1))
         events.write(TrainingEnded(60, True, 0.1, 10.0))
         events.close()
         monkeypatch.setattr(pool, "make_jobs", self.list_jobs)
-        monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, str(folder / "job.py")))
+        play_jobs(monkeypatch, folder / "job.py", PLAYED_JOBS)
+        begin = pool.Worker.begin
+
+        def note_and_begin(worker: pool.Worker, index: int, **options: Any) -> None:
+            with (folder / "begun").open("a") as begun:
+                print(json.loads((folder / "jobs").read_text())[index][0], options["num_threads"], file=begun)
+            begin(worker, index, **options)
+
+        monkeypatch.setattr(pool.Worker, "begin", note_and_begin)
         monkeypatch.setattr(processes, "available_cores", lambda: 2)
         monkeypatch.setattr(processes, "report", lambda *_: None)
 
@@ -279,9 +273,6 @@ def test_jobs_and_trials_run_side_by_side_with_one_thread_each_and_the_longest_f
     ran = [line.split("-")[0] for line in jobs]
     assert "together" in ran[:2] and ran[-2:] == ["short"] * 2 and len(ran) == 6
     assert "search: 11 of 12 trials done, 1 running; then 6 jobs" in shown and "6 of 6 jobs done" in shown
-    assert len((played.folder / "processes").read_text().splitlines()) == 2, (
-        "one for all trials, one for all jobs"
-    )
 
 
 def test_fewer_jobs_than_cores_share_these(played: PlayedJobs) -> None:
@@ -319,7 +310,7 @@ def test_after_a_failure_only_what_has_not_finished_runs_again(played: PlayedJob
 
 def test_ctrl_c_tells_how_to_go_on(played: PlayedJobs, monkeypatch: pytest.MonkeyPatch) -> None:
     program = f"import os, signal; os.kill(os.getppid(), {signal.SIGINT:d}); signal.pause()"
-    monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", program))
+    play_jobs(monkeypatch, played.folder / "job.py", program)
     stream = io.StringIO()
     root = played.folder / "my runs"
     assert simulate(write(played.folder, TRAINING), run_root=root, stream=stream) == 128 + signal.SIGINT
@@ -331,9 +322,9 @@ def test_ctrl_c_tells_how_to_go_on(played: PlayedJobs, monkeypatch: pytest.Monke
 
 OUTLIVING_JOB = """
 import os, sys
-gate = os.open(sys.argv[1], os.O_RDONLY)
+gate = os.open(os.path.join(os.path.dirname(__file__), "gate"), os.O_RDONLY)
 if pid := os.fork():
-    os.setpgid(pid, pid)  # so it is not killed with its worker
+    os.setpgid(pid, pid)  # so it is not killed with its job
     sys.exit(1)
 os.read(gate, 1)
 """
@@ -345,7 +336,7 @@ def test_resuming_touches_nothing_until_the_jobs_of_the_last_launch_have_ended(
     os.mkfifo(gate := played.folder / "gate")
     with gate.open("r+b", buffering=0):  # the job ends when this is closed
         with monkeypatch.context() as patch, pytest.raises(GroupError):
-            patch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", OUTLIVING_JOB, str(gate)))
+            play_jobs(patch, played.folder / "outliving.py", OUTLIVING_JOB)
             played.run(search=None, arms=[{"name": "pooled", "kind": "pooled"}])
         (written := newest(played.folder) / "pooled-seed0" / "still-written").touch()
         with monkeypatch.context() as patch, pytest.raises(FolderInUseError, match="earlier simulation"):
@@ -353,7 +344,7 @@ def test_resuming_touches_nothing_until_the_jobs_of_the_last_launch_have_ended(
             played.resume()
         assert written.exists()
     played.resume()
-    assert len(played.begun) == 1 and not written.exists()
+    assert len(played.begun) == 2 and not written.exists()
 
 
 # --- corrections -----------------------------------------------------------------------------------------------------

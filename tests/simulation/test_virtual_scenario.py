@@ -17,6 +17,7 @@ import pytest
 import tomli_w
 import torch
 from helpers.jobs_here import in_process
+from helpers.played_jobs import play_jobs
 
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.core.telemetry.log import EventTail
@@ -27,7 +28,6 @@ from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.processes import run as processes
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.loading import load_scenario
-from p2pcodistill.simulation.virtual import pool
 from p2pcodistill.simulation.virtual.job import run_job
 
 REPOSITORY = Path(__file__).parents[2]
@@ -236,87 +236,34 @@ def test_jobs_of_one_process_know_nothing_of_each_other(
     assert "(seed 2) ended with status 1" in told and "no room" in told and "job 2" not in told
 
 
+@pytest.mark.parametrize("is_forked", [True, False])
 def test_a_job_that_fails_is_named_with_the_end_of_its_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_forked: bool
 ) -> None:
-    monkeypatch.setattr(
-        pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", "raise SystemExit('no room')")
-    )
-    with pytest.raises(GroupError, match=r"codistilled \(seed 0\) .* status 1.*\nno room"):
+    play_jobs(monkeypatch, tmp_path / "job.py", "raise SystemExit('no room')", is_forked=is_forked)
+    with pytest.raises(GroupError, match=r" \(seed 0\) .* status 1.*\nno room"):
         run(tmp_path, scenario())
-
-
-def test_a_worker_that_ends_between_the_looks_at_two_jobs_is_not_laid_to_the_second(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", "input(); raise SystemExit(3)")
-    )
-    with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
-        worker = pool.Worker(tmp_path, tmp_path / "log", lock)
-    try:
-        assert worker.poll(0) is None
-        worker.begin(1, seat=1, num_threads=1, log=tmp_path / "log")
-        worker._process.wait()
-        assert worker.poll(1) is None
-        worker.wait()
-        assert worker.poll(0) == 3
-    finally:
-        worker.end()
-
-
-def test_an_answer_that_arrives_in_parts_is_one_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As it does if PYTHONUNBUFFERED is set."""
-    program = "import os; input(); os.write(1, b'7 3\\n0 0'); os.write(2, b'half'); input(); os.write(1, b'\\n'); input()"
-    monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
-    log = tmp_path / "log"
-    with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
-        worker = pool.Worker(tmp_path, log, lock)
-    try:
-        worker.begin(0, seat=0, num_threads=1, log=log)
-        while log.read_bytes() != b"half":
-            assert worker.poll(0) is None
-        assert worker.poll(0) is None
-        worker.begin(0, seat=0, num_threads=1, log=log)
-        while (status := worker.poll(0)) is None:
-            worker.wait()
-        assert status == 0
-        assert worker.poll(0) is None, "it is returned once"
-        assert worker.poll(7) == 3
-    finally:
-        worker.end()
 
 
 def test_numexpr_does_not_complain_if_the_user_has_set_a_number_of_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = "import blosc2; input(); print(0, 0, flush=True); input()"
-    monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
+    play_jobs(monkeypatch, tmp_path / "job.py", "import blosc2; raise SystemExit('imported')")
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
-    log = tmp_path / "log"
-    with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
-        worker = pool.Worker(tmp_path, log, lock)
-    try:
-        worker.begin(0, seat=0, num_threads=1, log=log)
-        while worker.poll(0) is None:
-            worker.wait()
-        assert "NUMEXPR" not in log.read_text()
-    finally:
-        worker.end()
+    with pytest.raises(GroupError, match=r"\.log:\nimported$"):
+        run(tmp_path, scenario(arms=[{"name": "codistilled", "kind": "codistilled"}]))
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    ("signum", "is_forked"), [(signal.SIGINT, True), (signal.SIGTERM, True), (signal.SIGINT, False)]
+)
 def test_a_signal_ends_every_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signum: signal.Signals
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signum: signal.Signals, is_forked: bool
 ) -> None:
     program = (
-        f"import os, signal, sys; print(os.getpid(), file=sys.stderr); os.kill(os.getppid(), {signum:d})"
+        f"import os, signal, sys; print(os.getpid(), file=sys.stderr); os.kill({os.getpid()}, {signum:d})"
     )
-    monkeypatch.setattr(
-        pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", f"{program}; signal.pause()")
-    )
+    play_jobs(monkeypatch, tmp_path / "job.py", f"{program}; signal.pause()", is_forked=is_forked)
     file = tmp_path / "scenario.toml"
     file.write_text(tomli_w.dumps(scenario(arms=[{"name": "codistilled", "kind": "codistilled"}])))
     handlers = [signal.getsignal(s) for s in (signal.SIGINT, signal.SIGTERM)]

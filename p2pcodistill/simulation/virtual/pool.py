@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
-import selectors
 import signal
-import subprocess
-import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -26,13 +22,12 @@ from p2pcodistill.simulation.processes.watch import JobWatch
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.forked.failures import take_failure
 from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate
+from p2pcodistill.simulation.virtual.worker import Worker
 
-WORKER_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.virtual.job")
-POLL_INTERVAL_S = 0.25
 _PAUSE_PER_LOG_S = 0.02
 """The logs of hundreds of sites are read less often, or following them would take a good part of a core."""
 WORKERS_LOCK = "workers.lock"
-"""The worker and its jobs inherit the lock on this file, so it is free only when the last of them has ended."""
+"""The jobs inherit the lock on this file, so it is free only when the last of them has ended."""
 MAX_DYING_S = 60.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _FORKABLE = {
@@ -43,64 +38,6 @@ _FORKABLE = {
 }
 """Environment for processes that will fork: keeps libraries from starting threads or initialising CUDA beforehand."""
 _FOR_TASKS = MappingProxyType(_FORKABLE | BRIEF_SPINNING)
-
-
-class Worker:
-    """A process that imports torch once, and runs each job in a fork of its own."""
-
-    def __init__(
-        self, folder: Path, log: Path, lock: IO[bytes], environment: Mapping[str, str] = _FOR_TASKS
-    ) -> None:
-        """Start a worker for jobs in the run folder `folder`, which holds `lock` as long as it or a job lives. Its own error
-        messages are appended to `log`. `environment` has the defaults of its variables."""
-        with log.open("ab") as stderr:
-            self._process = subprocess.Popen(
-                [*WORKER_COMMAND, str(os.getpid()), str(folder)],
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=stderr,
-                env={**environment, **os.environ},
-                start_new_session=True,
-                pass_fds=[lock.fileno()],
-            )
-        assert self._process.stdin is not None and self._process.stdout is not None
-        self._requests, self._answers = self._process.stdin, self._process.stdout
-        os.set_blocking(self._answers.fileno(), False)
-        self._begun_answer = b""
-        self._statuses: dict[int, int] = {}
-        self._own_status: int | None = None
-
-    def begin(self, index: int, *, seat: int, num_threads: int, log: Path) -> None:
-        """Start the job with this index in `make_jobs`. Its output goes to `log`. Jobs that run side by side have different
-        seats, which decide on their GPUs."""
-        with contextlib.suppress(BrokenPipeError):  # `poll` reports that the process has ended
-            self._requests.write(f"{index} {seat} {num_threads} {log}\n".encode())
-
-    def wait(self) -> None:
-        """Wait until a job may have ended, for at most POLL_INTERVAL_S."""
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._answers, selectors.EVENT_READ)
-            selector.select(POLL_INTERVAL_S)
-        # Once for all jobs, so that the first is blamed, whose log has the cause. Its last answers are read afterwards.
-        self._own_status = self._process.poll()
-
-    def poll(self, index: int) -> int | None:
-        """This job's exit status, returned once, or that of the worker if `wait` saw it end. None while the job runs."""
-        # With PYTHONUNBUFFERED, a line arrives in parts.
-        *answers, self._begun_answer = (self._begun_answer + (self._answers.read() or b"")).split(b"\n")
-        self._statuses |= {int(job): int(status) for job, status in map(bytes.split, answers)}
-        return self._statuses.pop(index, self._own_status)
-
-    def end(self, grace_s: float = 0.0) -> None:
-        """Kill the worker and everything that its jobs have started, after they have had `grace_s` to clean up."""
-        self._requests.close()  # which stops the jobs
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(grace_s)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
-        self._answers.close()
 
 
 def _wait_for_earlier_workers(lock: IO[bytes], folder: Path) -> None:
@@ -193,7 +130,7 @@ class VirtualJobs:
         seat = min({*range(len(self._running) + 1)} - {running.seat for running in self._running})
         if self._worker is None:
             environment = _FOR_TASKS if self._template is None else self._template.environment
-            self._worker = Worker(self._folder, log, self._lock, environment)
+            self._worker = Worker(self._scenario, self._folder, self._lock, environment)
         self._worker.begin(index, seat=seat, num_threads=job.num_threads, log=log)
         tails = [("", EventTail(simulator_events(job, self._folder)))]
         if self._scenario.synthetic is None:
