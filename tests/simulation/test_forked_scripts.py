@@ -3,7 +3,6 @@
 import itertools
 import os
 import re
-import shutil
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from p2pcodistill.simulation.forking.template import CAN_FORK
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts import gpu_states
 from p2pcodistill.simulation.scripts.job import originals_of
 from p2pcodistill.simulation.scripts.memory import Footprint
 from p2pcodistill.simulation.virtual.forked import cores, probe, run_ahead
@@ -78,9 +78,9 @@ class Run:
 class Project:
     """A user's folder with the script, and the template for it."""
 
-    def __init__(self, folder: Path, script: str = "forked_script.py") -> None:
+    def __init__(self, folder: Path, script: str = "forked_script.py", first_lines: str = "") -> None:
         self.folder, self._numbers = folder, itertools.count()
-        shutil.copy(Path(__file__).with_name(script), folder / "train.py")
+        (folder / "train.py").write_text(first_lines + Path(__file__).with_name(script).read_text())
         (folder / "model.pt").write_text("the user's")
         scenario = self.scenario(ALONE)
         self.originals = originals_of(scenario, folder)
@@ -212,6 +212,25 @@ def test_an_unseeded_script_stays_unseeded(project: Project) -> None:
     assert not first["is_seeded"] and first["joined_weights"] != second["joined_weights"]
 
 
+def test_each_site_has_a_temporary_folder_of_its_own_while_it_runs(project: Project) -> None:
+    folders = {
+        file.read_text() for file in project.run(AVERAGED, [["caches"]] * 2).folder.glob("*/temporary")
+    }
+    assert len(folders) == 2 and not any(map(os.path.exists, folders))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["'1'", "str(1)"])
+def test_variables_before_torch_take_effect(tmp_path: Path, value: str) -> None:
+    lines = f"import os\nos.environ.update(TORCH_COMPILE_DISABLE={value})\n"
+    lines += "os.environ['OMP_NUM_THREADS'] = '2'\nimport torch._dynamo\n"
+    lines += "assert torch._dynamo.config.disable and torch.get_num_threads() == 2\n"
+    project = Project(tmp_path, first_lines=lines)
+    with project.template:
+        assert project.run(ALONE).duration_s("0") > 0
+    project.originals.release()
+
+
 def test_steps_teachers_and_links_take_the_time_that_the_scenario_says(project: Project) -> None:
     arm = {"kind": "codistilled", "codistillation": PACE | {"weight": 1.0, "gate_margin": 100.0}}
     links = [{"between": "all", "latency_ms": 700}]
@@ -299,13 +318,13 @@ def test_a_script_that_hangs_is_ended_with_its_programs(project: Project) -> Non
 def test_a_stopped_job_leaves_no_link_out_of_its_folder(project: Project) -> None:
     folder = project.folder / "runs" / "stopped"
     (folder / "arm-seed0").mkdir(parents=True)
-    write_scenario(project.scenario(AVERAGED, [["sleeps"]] * 2), None, folder)
+    scenario = write_scenario(project.scenario(AVERAGED, [["sleeps"]] * 2), None, folder)
 
     def links_out() -> list[Path]:
         return [path for path in folder.rglob("*") if not path.resolve().is_relative_to(folder.resolve())]
 
     with (folder / "lock").open("ab") as lock:
-        worker = Worker(folder, folder / "log", lock, project.template.environment)
+        worker = Worker(scenario, folder, lock, project.template.environment)
         try:
             worker.begin(0, seat=0, num_threads=1, log=folder / "log")
             while not links_out():
@@ -343,14 +362,46 @@ def test_memory_of_the_first_step_is_measured_before_a_second_site_takes_it(
     assert len([*project.folder.glob("runs/*/*/*/grown")]) == 1
 
 
-def test_only_the_sites_own_gpus_and_tensors_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = 'test "$0" = --id=2,3 && printf "9000\\n4000\\n"'
-    monkeypatch.setattr(probe, "_QUERY_GPUS", ("sh", "-c", answer))
+def test_memory_that_a_site_shares_with_its_workers_counts_once_and_the_templates_does_not(
+    project: Project,
+) -> None:
+    taken_mib = []
+    for does in ([], ["has workers"]):
+        project.run(ALONE, [does, []], virtual={"probes_memory": True})
+        taken_mib.append(probe.read_footprint(project.template.folder).host_bytes >> 20)
+    assert taken_mib[0] < 100 and 170 < taken_mib[1] - taken_mib[0] < 300, taken_mib
+
+
+def test_a_context_is_what_the_gpus_lose_and_only_gpus_with_room_are_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_free(first_mib: int, second_mib: int) -> None:
+        rows = enumerate([1, first_mib, second_mib, 100, 3900])
+        (tmp_path / "gpus").write_text(
+            "".join(f"{n}, GPU-{n}ab, {mib}, Exclusive_Process\n" for n, mib in rows)
+        )
+
+    monkeypatch.setattr(gpu_states, "_QUERY", ("cat", tmp_path / "gpus"))
+    monkeypatch.setenv("CUDA_MPS_PIPE_DIRECTORY", str(tmp_path))
+    set_free(9000, 4000)
     seen: list[Footprint] = []
-    measure = probe.Probe(str(tmp_path), ["2", "3", "5"], 2, seen.append)
-    for step, gpu_bytes in enumerate((0, 750 << 20)):
-        measure.note_turn(os.getpid(), Turn([], 0.0, None, step, gpu_bytes))
-    assert [(each.gpu_bytes >> 20, each.free_gpu_bytes >> 20) for each in seen] == [(0, 4000), (1000, 4000)]
+    measure = probe.Probe(str(tmp_path), ["1", "2", "3", "GPU-4a"], 2, seen.append)
+    # Two sites join with a context of 400 MiB each, and the first one's step loads 150 MiB of kernels.
+    for pid, step, reserved_mib, free_mib in (
+        (os.getpid(), 0, 100, (8500, 4000)),
+        (os.getppid(), 0, 100, (8500, 3500)),
+        (os.getpid(), 1, 750, (7700, 3500)),
+    ):
+        set_free(*free_mib)
+        measure.note_turn(pid, Turn([], 0.0, None, step, reserved_mib << 20))
+    assert [each.gpu_bytes >> 20 for each in seen] == [500, 1300]
+    assert (seen[1].gpus, seen[1].free_gpu_bytes >> 20, seen[1].is_exclusive) == (
+        ("1", "2", "GPU-4a"),
+        3900,
+        True,
+    )
+    (tmp_path / "control").touch()
+    assert not gpu_states.gpu_states(["1"])["1"].is_exclusive and not gpu_states.gpu_states(["1", "MIG-7"])
 
 
 def test_a_sleep_is_real_and_leaves_its_core_to_other_sites(project: Project) -> None:

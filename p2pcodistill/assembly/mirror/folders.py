@@ -10,17 +10,20 @@ import itertools
 import os
 import shutil
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs, leads_to_runs
+from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.dataset_caches import CACHE_FOLDER
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
 from p2pcodistill.core.files.private import make_folder
 
 _WORK_FOLDER = "work"
+_DESCRIPTIONS = {"meta.yaml", "zarr.json", ".zgroup", ".zarray"}
+"""The files by which MLflow and Zarr know their folders."""
 _MAX_MIRRORED_FILES = 2000
 """Of one folder of the project. It is mirrored whole or not at all, because `os.walk` passes over links to folders."""
 
@@ -34,11 +37,13 @@ def own_folder(
     start: StartFiles | None = None,
     *,
     shared: Collection[Path] = (),
+    sources: Iterable[tuple[Path, Way, Path]] | None = None,
 ) -> Iterator[Path]:
     """The working folder of a site, which stands for `started_in`. Afterwards, it only has what the script wrote.
 
     Neighbours of `started_in` belong to the project if they hold a path that the script has `named`. With `start`, the
-    project is as an earlier run found it. A run that enters its mirror again finds what it has written. The
+    project is as an earlier run found it. `sources` are the paths of a snapshot, in place of the present ones.
+    A run that enters its mirror again finds what it has written. The
     `shared` folders are links, and so are the `earlier_runs`, which are the only runs that are seen in `run_root`."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
@@ -46,8 +51,10 @@ def own_folder(
     with suppress(FileExistsError):
         (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
     try:
-        paths = project_paths(started_in, run_root, named)
-        for path, way, source in start.restored(paths) if start else ((*each, each[0]) for each in paths):
+        if sources is None:
+            paths = project_paths(started_in, run_root, named)
+            sources = start.restored(paths) if start else ((*each, each[0]) for each in paths)
+        for path, way, source in sources:
             is_shared = way == "folder" and any(map(path.resolve().is_relative_to, shared))
             mirror.add(path, source, "link" if is_shared else way)
         for folder in shared:  # `start` hides those that the run has made
@@ -58,6 +65,7 @@ def own_folder(
         yield own
     finally:
         mirror.remove_unchanged()
+        shutil.rmtree(site_folder / CACHE_FOLDER, ignore_errors=True)
 
 
 def project_paths(started_in: Path, run_root: Path, named: Collection[Path]) -> Iterator[tuple[Path, Way]]:
@@ -146,13 +154,21 @@ class _Mirror:
         return True
 
     def remove_unchanged(self) -> None:
+        """A folder that stays keeps its copies of `_DESCRIPTIONS`, without which tools could not open what is in it."""
+        descriptions: dict[Path, list[Path]] = {folder: [] for folder in self._folders}
         for own, stamp in self._files.items():
             with suppress(OSError):
-                if _stamp(own) == stamp:
+                if _stamp(own) != stamp:
+                    continue
+                if own.name in _DESCRIPTIONS and own.parent in descriptions and not own.is_symlink():
+                    descriptions[own.parent].append(own)
+                else:
                     own.unlink()
-        for own in reversed(self._folders):
+        for folder, files in reversed(descriptions.items()):
             with suppress(OSError):
-                own.rmdir()
+                for file in files if {*entries(folder)} == {*files} else ():
+                    file.unlink()
+                folder.rmdir()
 
 
 def _stands_for(own: Path, source: Path) -> bool:

@@ -6,25 +6,24 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals
+from p2pcodistill.assembly.mirror.snapshot import Snapshot
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.files.limits import raise_limit
-from p2pcodistill.core.node.workers.group_process import environment_of
+from p2pcodistill.core.node.workers.group_process import environment_of, same_hashes
 from p2pcodistill.errors import NeedsRealNodesError
 from p2pcodistill.simulation.forking.imports import imports_of
 from p2pcodistill.simulation.forking.template import CAN_FORK, Template
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus
 from p2pcodistill.simulation.scripts.memory import max_sites_at_once
+from p2pcodistill.simulation.virtual.forked import entering
 from p2pcodistill.simulation.virtual.forked.probe import read_footprint
 
 SCRIPTS_VARIABLE = "P2PCODISTILL_SCRIPTS"
 """Tells the jobs their `ScriptSetup`, as JSON."""
-RANK_MODULE = f"{__package__}.rank"
 
-_ALWAYS_USED = (RANK_MODULE, "p2pcodistill.assembly.simulated")
+_ALWAYS_USED = (entering.__name__, entering.RANK_MODULE, "p2pcodistill.assembly.simulated")
 _OF_GLOBAL_MODELS = ("p2pcodistill.federated.global_model.joining",)
-_SAME_HASHES = {"PYTHONHASHSEED": "0"}
-"""Or the order of a set of names would differ between two simulations."""
 
 
 class ScriptSetup(StrictModel):
@@ -54,12 +53,16 @@ class ScriptTemplate(Template):
     ) -> None:
         if (why := why_real_nodes(scenario)) is not None:
             raise NeedsRealNodesError(why)
-        environment = _SAME_HASHES | environment_of(scenario.group, take_port=lambda: 0)
+        environment = environment_of(scenario.group, take_port=lambda: 0)
         if scenario.group.device == "cpu":
             environment |= only_gpus("")
         has_global_model = any(scenario.of_arm(arm).global_model for arm in scenario.arms)
         own = (*_ALWAYS_USED, *(_OF_GLOBAL_MODELS if has_global_model else ()))
-        imports = [*imports_of(scenario.group.script, environment), *(f"import {name}" for name in own)]
+        script, folder = scenario.group.script, originals.started_in
+        if originals.snapshot is not None:
+            source_of = Snapshot(originals.snapshot).source_of
+            script, folder = script and source_of(script), source_of(folder)
+        imports = imports_of(script or scenario.group.module, environment, also=own, started_in=folder)
         raise_limit()  # for the template and the jobs, which take three descriptors for each site
         super().__init__(imports, environment)
         self.originals = originals
@@ -71,7 +74,7 @@ class ScriptTemplate(Template):
             num_cores=num_cores,
             gpus=tuple(gpus),
         )
-        self.environment = _SAME_HASHES | {SCRIPTS_VARIABLE: self.setup.model_dump_json()}
+        self.environment = same_hashes(environment) | {SCRIPTS_VARIABLE: self.setup.model_dump_json()}
         """For the process that runs the jobs."""
         self._scenario = scenario
         self._max_sites: int | None = None
