@@ -19,6 +19,9 @@ from torch.utils.hooks import RemovableHandle
 type Hook = Callable[..., Any]
 type _Table = OrderedDict[int, Any]
 
+_DYNAMO_KNOWS_EXPORT = torch.__version__ >= "2.14"
+"""Earlier releases answer `is_exporting` with True under `torch.compile`, too."""
+
 
 def add_forward_pre_hook(module: nn.Module, hook: Hook, *, with_kwargs: bool = False) -> RemovableHandle:
     """`module.register_forward_pre_hook` for the run only."""
@@ -65,9 +68,9 @@ def remove_attribute(module: nn.Module, name: str) -> None:
 def is_traced() -> bool:
     """Whether TorchScript, `torch.fx` or `torch.export` is recording this call, as for TensorBoard or ONNX. Such a call is
     no training, and even the sizes of its tensors may be symbolic. `torch.compile` does not count."""
-    if torch.compiler.is_compiling():
-        return torch.compiler.is_exporting()
-    return torch._C._is_tracing() or is_fx_symbolic_tracing()
+    if torch.compiler.is_dynamo_compiling():
+        return _DYNAMO_KNOWS_EXPORT and torch.compiler.is_exporting()
+    return torch.compiler.is_exporting() or torch._C._is_tracing() or is_fx_symbolic_tracing()
 
 
 class _UnlessTraced:
