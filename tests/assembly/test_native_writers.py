@@ -113,7 +113,9 @@ def test_a_database_is_read_and_not_changed(home: Path, play: Play, name: str) -
     for code in (
         "run(path, 'delete from rows')",
         f"run('{(home / name).as_uri()}?mode=rw', 'drop table rows', uri=True)",
-        "sqlite3.Connection(path)",
+        "sqlite3.Connection(path).execute('delete from rows')",
+        "import _sqlite3; _sqlite3.connect(path)",
+        "c = sqlite3.connect(''); c.execute('attach ? as Old', [path]); c.blobopen('rows', 'x', 1, name='oLD').write(b'x')",
         "run(':memory:', f\"attach '{path}' as old\", 'delete from rows')",
         "run(':memory:', f\"attach '{path}' as old\", 'drop table old.rows')",
         "c = sqlite3.connect(''); c.execute('attach ? as old', [path]); c.execute('pragma old.user_version=3')",
@@ -121,6 +123,48 @@ def test_a_database_is_read_and_not_changed(home: Path, play: Play, name: str) -
         "as_library('sqlalchemy.engine', 'sqlite3.dbapi2.connect(path).execute(\"drop table rows\")')",
     ):
         assert f"{home / name} would be changed" in play(home / name, code), code
+
+
+@pytest.mark.parametrize(
+    "opening",
+    ["sqlite3.Connection(path)", "sqlite3.connect(path, factory=type('Own', (sqlite3.Connection,), {}))"],
+)
+def test_a_database_is_read_through_any_connection(home: Path, play: Play, opening: str) -> None:
+    code = f"c = {opening}; assert c.execute('select count(*) from rows').fetchall() == [(1,)]"
+    assert play(home / "far/a b?.db", code) == ""
+    assert "would be changed" in play(home / "far/a b?.db", f"{code}; c.execute('delete from rows')")
+
+
+def test_an_attached_database_is_writable_only_if_it_is_the_runs_own(home: Path, play: Play) -> None:
+    code = """
+c = sqlite3.connect(":memory:")
+for name, file in ("old", path), ("own", "it's.db"):
+    c.cursor().execute("ATTACH DATABASE ? AS ?", [file, name])
+c.execute("create table own.copy as select * from old.rows")
+c.blobopen("copy", "x", 1, name="own").write(b"x")
+assert c.execute("select * from copy").fetchall() == [(b"x",)]
+"""
+    assert play(home / "project/rows.db", code) == ""
+    for attaching in (
+        "c.execute('attach ? || ? as old', [path, ''])",
+        "c.set_trace_callback(None); c.execute('attach ? as old', [path])",
+    ):
+        code = f"c = sqlite3.connect(''); {attaching}; c.execute(\"attach '' as own\"); c.execute('drop table rows')"
+        assert "not authorized" in play(home / "project/rows.db", code)
+
+
+@pytest.mark.slow
+def test_rows_that_come_from_no_file_are_cached_for_one_run(home: Path, play: Play) -> None:
+    code = """
+os.environ.update(USE_TORCH="0", HF_HUB_OFFLINE="1", HF_DATASETS_CACHE=path + "/usual")
+import datasets
+def rows():
+    yield {"x": 1}
+for folder in None, path + "/named":
+    (cache,) = datasets.Dataset.from_generator(rows, cache_dir=folder).cache_files
+    assert cache["filename"].startswith(os.getcwd().partition("/mirror/")[0]), cache
+"""
+    assert play(home / ".cache", code) == ""
 
 
 @pytest.mark.parametrize("name", [*OPEN_DATABASES, "far/new.db"])

@@ -21,6 +21,8 @@ _ASKS_FOR_SITE = re.compile(
 )
 """In a pickled function: this package, which follows the length of its name, its function `site`, or its variables."""
 _OF_SITE = ("P2PCODISTILL_SITE_NUMBER", "P2PCODISTILL_NUM_SITES", "P2PCODISTILL_SEED")
+_OFFLINE_BUILDER = "datasets.packaged_modules.cache.cache"
+"""It only reads what an earlier download has left in the cache."""
 
 _of_mirror: set[str] = set()
 """The common names of the files that this process has found in its mirror, and the folders of their caches."""
@@ -37,15 +39,18 @@ def _resolve(guard: Guard, resolve: Callable[..., list[str]], /, *given: Any, **
 def _make_builder(
     guard: Guard, make: Callable[..., None], /, builder: Any, *given: Any, **options: Any
 ) -> None:
-    """The cache of a file that only this run has stays with the run."""
+    """The cache of a file that only this run has stays with the run. So does one that is named by no file, wherever the
+    script wants it: a generator or a query is the same at all sites, and gives each other rows."""
     splits = files.values() if isinstance(files := options.get("data_files"), dict) else ()
     names = [name for split in splits if isinstance(split, list) for name in split]
-    if (
-        not given
-        and options.get("cache_dir") is None
-        and any(guard.run.is_private(Path(name)) for name in names)
-    ):
-        options["cache_dir"] = str(guard.run.folder / CACHE_FOLDER)
+    folder = given[0] if given else options.get("cache_dir")
+    if files or any(config.data_files for config in builder.BUILDER_CONFIGS):
+        is_own = folder is None and any(guard.run.is_private(Path(name)) for name in names)
+    else:
+        is_own = type(builder).__module__ != _OFFLINE_BUILDER
+    if is_own:
+        own = str(guard.run.folder / CACHE_FOLDER)
+        given, options = ((own, *given[1:]), options) if given else (given, options | {"cache_dir": own})
     make(builder, *given, **options)
     if any(not _of_mirror.isdisjoint(split) for split in (builder.config.data_files or {}).values()):
         _of_mirror.add(builder.cache_dir)

@@ -188,7 +188,7 @@ def wrap_natives() -> Wrapping:
         [
             *natives.WRAPPERS,
             *dataset_caches.WRAPPERS,
-            sqlite.WRAPPER,
+            *sqlite.WRAPPERS,
             Wrapper("torch.serialization", "load", Guard._load),
             Wrapper("safetensors.torch", "load_file", Guard._load),
             Wrapper("torch.optim.optimizer", "Optimizer.load_state_dict", Guard._resume),

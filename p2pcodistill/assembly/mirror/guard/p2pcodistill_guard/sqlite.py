@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +20,10 @@ _OK, _DENY, _IGNORE = range(3)
 _DELETE, _INSERT, _PRAGMA, _UPDATE, _ATTACH = 9, 18, 19, 23, 24
 _INSPECTING = ("table_", "index_", "foreign_key_")
 """How the names of the pragmas begin whose argument is no new value."""
+_ATTACHING = re.compile(
+    r"""\s*attach\s+(?:database\s+)?'((?:[^']|'')*)'\s+as\s+["'`\[]?(\w+)["'`\]]?[\s;]*""", re.IGNORECASE
+)
+_FACTORY_POSITION = 5
 
 
 def file_of(database: object) -> tuple[Path | None, dict[str, str]]:
@@ -46,9 +52,22 @@ def _is_protected(guard: Guard, database: object) -> bool:
     return not all(guard.may_update(file, is_database=True) for file in files)
 
 
-def _connect(
-    guard: Guard, connect: Callable[..., Any], /, database: object, *given: Any, **options: Any
-) -> Any:
+def _connect(_guard: Guard, connect: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
+    """By default, `connect` uses the native class, and not the subclass that has the wrappers."""
+    if len(given) <= _FACTORY_POSITION:
+        options.setdefault("factory", sys.modules["sqlite3.dbapi2"].Connection)
+    return connect(*given, **options)
+
+
+def _open(
+    guard: Guard,
+    start: Callable[..., None],
+    /,
+    connection: Any,
+    database: object,
+    *given: Any,
+    **options: Any,
+) -> None:
     if is_protected := _is_protected(guard, database):
         path, parameters = file_of(database)
         assert path is not None
@@ -56,29 +75,62 @@ def _connect(
             f"{path.as_uri()}?{urlencode(parameters | {'mode': 'ro'})}",
             options | {"uri": True},
         )
-    connection = connect(database, *given, **options)
-    connection.set_authorizer(_Authorizer(guard, is_protected))
-    return connection
+    start(connection, database, *given, **options)
+    connection.p2pcodistill_authorizer = authorizer = _Authorizer(guard, is_protected)
+    connection.set_authorizer(authorizer)
+    connection.set_trace_callback(authorizer.trace)
+
+
+def _open_blob(
+    _guard: Guard, blobopen: Callable[..., Any], /, connection: Any, *given: Any, **options: Any
+) -> Any:
+    """SQLite asks no authorizer about a blob."""
+    authorizer = getattr(connection, "p2pcodistill_authorizer", None)
+    if authorizer is not None and authorizer.protects(options.get("name")):
+        options["readonly"] = True
+    return blobopen(connection, *given, **options)
 
 
 class _Authorizer:
-    """`ATTACH` opens a file without Python, and SQLite does not say under which name. So once a file is attached that may be
-    protected, no attached database may be changed."""
+    """`ATTACH` opens a file without Python. Only the statement's trace has its parameters, and the name of the schema.
+    If that does not show them, as for a computed name, no attached database may be changed."""
 
     def __init__(self, guard: Guard, is_protected: bool) -> None:
-        self._guard, self._is_protected, self._has_attached = guard, is_protected, False
+        self._guard, self._is_protected = guard, is_protected
+        self._schemas: set[str] = set()
+        self._awaits_trace = self._has_unknown = False
+
+    def protects(self, schema: str | None) -> bool:
+        """Whether `schema` is attached, and may not be changed."""
+        if schema is None or schema.lower() in ("main", "temp"):
+            return False
+        return self._awaits_trace or self._has_unknown or schema.lower() in self._schemas
+
+    def trace(self, statement: str) -> None:
+        """SQLite is about to run this `statement`, in which it has filled in the parameters."""
+        if found := _ATTACHING.fullmatch(statement):
+            if _is_protected(self._guard, found[1].replace("''", "'")):
+                self._schemas.add(found[2].lower())
+        elif self._awaits_trace:
+            self._has_unknown = True
+        self._awaits_trace = False
 
     def __call__(
         self, action: int, first: str | None, second: str | None, schema: str | None, _: object
     ) -> int:
         if action == _ATTACH:  # the name is unknown if it is a parameter of the statement
-            self._has_attached |= first is None or _is_protected(self._guard, first)
-        is_attached = self._has_attached and schema not in (None, "main", "temp")
+            self._has_unknown |= self._awaits_trace
+            self._awaits_trace = first is None or _is_protected(self._guard, first)
         sets = action == _PRAGMA and second is not None and not str(first).lower().startswith(_INSPECTING)
-        if sets and str(first).lower() == "journal_mode" and (self._is_protected or self._has_attached):
+        has_protected = self._is_protected or self._schemas or self._awaits_trace or self._has_unknown
+        if sets and str(first).lower() == "journal_mode" and has_protected:
             return _IGNORE  # scripts that only read set it, too
         # A change of the schema is one of the table `sqlite_master`.
-        return _DENY if is_attached and (sets or action in (_DELETE, _INSERT, _UPDATE)) else _OK
+        return _DENY if self.protects(schema) and (sets or action in (_DELETE, _INSERT, _UPDATE)) else _OK
 
 
-WRAPPER = Wrapper("sqlite3.dbapi2", "connect", _connect)
+WRAPPERS = [
+    Wrapper("sqlite3.dbapi2", "connect", _connect),
+    Wrapper("sqlite3.dbapi2", "Connection.__init__", _open),
+    Wrapper("sqlite3.dbapi2", "Connection.blobopen", _open_blob),
+]
