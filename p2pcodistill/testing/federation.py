@@ -376,7 +376,7 @@ async def sites(
                 stack.enter_context(_working_folder(plan, home, root)),
                 plan.command(plans.values()),
                 variables
-                | stack.enter_context(own_temporary_folder())
+                | ({} if "TMPDIR" in plan.environment else stack.enter_context(own_temporary_folder()))
                 | plan.environment
                 | {START_FILE_VARIABLE: str(start_file)},
                 stack.enter_context(template_for(plan, variables)),

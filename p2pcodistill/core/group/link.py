@@ -35,6 +35,8 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
 from p2pcodistill.errors import GroupError, MachineError, MalformedError
 
+SOCKETS_VARIABLE = "P2PCODISTILL_SOCKETS"
+"""The user's temporary folder, for a node whose `TMPDIR` we have replaced by a longer one."""
 _MAX_IPC_PATH_BYTES = 107
 _CONNECT_RETRY_MS = 100
 _FOLDER_PREFIX = "p2pcodistill-"
@@ -57,7 +59,7 @@ class NodeLink:
             _remove_own_folder(self._pointer.readlink())
             self._pointer.unlink()
         # Not in XDG_RUNTIME_DIR, which is removed when the user logs out.
-        self._folder = Path(tempfile.mkdtemp(prefix=_FOLDER_PREFIX))
+        self._folder = Path(tempfile.mkdtemp(prefix=_FOLDER_PREFIX, dir=os.environ.get(SOCKETS_VARIABLE)))
         self._pointer.symlink_to(self._folder)
         path = self._folder / "link"
         if len(os.fsencode(path)) > _MAX_IPC_PATH_BYTES:
