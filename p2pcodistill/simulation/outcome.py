@@ -39,13 +39,14 @@ from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import ArmComparison, compare, markdown
 from p2pcodistill.simulation.report.screen import more_seeds_line, screen_of_arms, screen_of_graphs
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
-from p2pcodistill.simulation.run_record import describe_changes, read_run_record, read_shared_files
+from p2pcodistill.simulation.run_record import describe_changes, read_run_record
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.duplicates import duplicate_notes
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.ways import advice
+from p2pcodistill.simulation.scripts.written import written_files
 from p2pcodistill.simulation.search import describe_choice
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ def report(
     codistilled, ranking = _headline_arm(scenario, summary, arms), ranking_of(summary)
     graphs, advised = summary.get("graphs"), ranking["cheapest"] if ranking else None
     if scenario.has_script:
-        warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
+        warnings = doubts(arms, summary["compared_arms"].get("alone"), written_files(folder))
     else:
         warnings = _warnings_of_ranks(arms)
     best = [] if missing else _recommend(scenario, summary, arms, out)

@@ -308,7 +308,7 @@ def test_an_unfair_comparison_gets_a_warning(other: Any, alone: Any, seeds: list
         for kind, sites in logs.items()
         for seed in seeds
     ]
-    (warning,) = doubts(arms, "alone", [])
+    (warning,) = doubts(arms, "alone", {})
     assert named in warning
 
 

@@ -1,16 +1,24 @@
 """All runs of a simulation have the code as it was at its start, and `--resume` never mixes two versions."""
 
+import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.originals import mirrored
+from p2pcodistill.assembly.mirror.start_files import StartFiles
+from p2pcodistill.assembly.mirror.temporary import own_temporary_folder
 from p2pcodistill.cli import main
+from p2pcodistill.core.group.link import NodeLink
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.files import SNAPSHOT_FOLDER, node_files
 from p2pcodistill.simulation.finished import FinishedJobs
@@ -18,6 +26,7 @@ from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes import run as processes
 from p2pcodistill.simulation.run_record import read_shared_files
 from p2pcodistill.simulation.scripts.job import ScriptJob
+from p2pcodistill.simulation.search import SEARCH_FILE
 
 SCRIPT = "import settings, installed; print('a', settings.RATE, installed.RATE, open('config.yaml').read())"
 FILES = {
@@ -112,7 +121,76 @@ def test_edits_during_a_simulation_reach_none_of_its_runs(simulate: Simulations,
         Path("train.py").symlink_to(f"{folder}/train.py")
     simulate.after_job = lambda: edit(*code, "../lab/installed.py", "config.yaml")
     simulate.start(str(Path(folder, "train.py").resolve()) if place == "outside" else "train.py")
-    assert simulate.printed == ["a 1 1 1"] * 3 and not read_shared_files(RUN)
+    assert simulate.printed == ["a 1 1 1"] * 3
+    assert read_shared_files(RUN) == [str(Path("config.yaml").resolve())]
+
+
+def test_an_overwritten_original_is_named_with_a_copy_that_lasts(simulate: Simulations) -> None:
+    write({"mask.png": "original"})
+    native = f"ctypes.CDLL(None).creat({bytes(Path('mask.png').resolve())!r}, 0o644)"
+    write({"train.py": f"import ctypes; {native}; raise SystemExit(1)"})
+    for arguments in (["train.py", "--real-nodes", "--average"], ["--resume", "latest"]):
+        found = re.search(r"mask.png \(its earlier copy is (.*?)\)", simulate(*arguments, status=2))
+        assert found and Path(found[1]).read_text() == "original" and not Path("mask.png").read_text()
+
+
+def test_an_identity_file_of_any_name_is_never_copied(simulate: Simulations, tmp_path: Path) -> None:
+    Identity.generate().save(key := Path("berlin.secret").absolute())
+    Path("wide").write_text(key.read_text(), encoding="utf-16")
+    write({"train.py": "import os; print(*map(os.path.islink, ['berlin.secret', 'wide', 'config.yaml']))"})
+    simulate.start()
+    assert simulate.printed == ["True True False"] * 3
+    with own_folder(tmp_path / "site", Path.cwd(), Path("runs").absolute(), []) as own:
+        assert (own / key.name).is_symlink()
+    StartFiles(tmp_path / "node").keep([key])
+    assert [*tmp_path.rglob(key.name)] == [key]
+
+
+def test_changed_code_keeps_no_choice_of_a_search(
+    simulate: Simulations, capsys: pytest.CaptureFixture[str]
+) -> None:
+    simulate.start()
+    (RUN / SEARCH_FILE).write_text("{}")
+    edit("settings.py")
+    assert main(["simulate", "--resume", "latest"]) == 2
+    assert re.search("settings.py has changed.*start a new simulation", capsys.readouterr().err)
+    assert not (RUN / "replaced").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "reading"),
+    [("teacher.pt", "open('teacher.pt')"), ("vocab.json", "assert os.path.exists('vocab.json')")],
+)
+def test_a_failed_run_gets_the_file_that_it_lacked_and_no_later_output(
+    simulate: Simulations, name: str, reading: str
+) -> None:
+    listing = "print(*sorted({*os.listdir()} - {'config.yaml', 'plot.py', 'settings.py', 'train.py'}))"
+    write(
+        {
+            "train.py": f"import os\nif 'alone-seed' in os.getcwd(): {reading}\n{listing}\nopen('state.json', 'w')"
+        }
+    )
+    simulate.start(status=2)
+    assert simulate.printed == [""]
+    write(
+        dict.fromkeys([name, "last.pt", "state.json", "step-5/config.json", "step-5/model.safetensors"], "")
+    )
+    told = simulate("--resume", "latest")
+    assert simulate.printed == [name] * 2
+    assert f"also get {name}, which" in told and "no run gets last.pt, state.json, step-5," in told
+
+
+async def test_a_sites_temporary_folder_does_not_lengthen_its_nodes_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usual = tempfile.gettempdir()
+    (deep := tmp_path / ("t" * 100)).mkdir()
+    with own_temporary_folder(str(deep)) as variables, monkeypatch.context() as node:
+        for name, value in variables.items():
+            node.setenv(name, value)
+        node.setattr(tempfile, "tempdir", None)
+        with contextlib.closing(NodeLink(tmp_path / "link")) as link:
+            assert Path(link.open().removeprefix("ipc://")).parent.parent == Path(usual)
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs, leads_to_run
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.dataset_caches import CACHE_FOLDER
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
+from p2pcodistill.assembly.mirror.secret_keys import is_secret_key
 from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
 from p2pcodistill.core.files.private import make_folder
 
@@ -137,11 +138,11 @@ class _Mirror:
 
     def _copy(self, original: Path, own: Path) -> bool:
         """Code is copied in any case: it may find its folders through the resolved `__file__`."""
-        if original.is_symlink() or not original.is_file() or original.suffix == ".key":
+        if original.is_symlink() or not original.is_file():
             return False
         num_bytes = original.stat().st_size
         room_bytes = min(MAX_COPIED_FILE_BYTES, MAX_COPIED_BYTES - self._num_copied_bytes)
-        if num_bytes > room_bytes and original.suffix != ".py":
+        if (num_bytes > room_bytes and original.suffix != ".py") or is_secret_key(original):
             return False
         staged = self._site_folder / ".copy"  # half a copy would later pass for the script's own file
         staged.unlink(missing_ok=True)

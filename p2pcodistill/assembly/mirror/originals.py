@@ -187,8 +187,10 @@ class Originals:
         """The files that all runs see unasked, and that were written since this object was made."""
         files = _files(_roots(self.script, self.text, self.started_in))
         written = {path for path, status in files if status.st_mtime > self._since_s}
-        if self.snapshot is not None:  # the user may go on editing these
-            written = {path for path in written if not copy_of(self.snapshot, path).exists()}
+        if self.snapshot is not None:  # the user may go on editing code; native writers overwrite other files
+            script = self.script.resolve() if self.script else None
+            code = {path for path in written if path.suffix == ".py" or path == script}
+            written -= {path for path in code if copy_of(self.snapshot, path).exists()}
         return sorted(str(path) for path in written if not self.is_open_to(None, path))
 
 

@@ -3,6 +3,7 @@
 paths.json   the script, its arguments, and each path of a mirror with its `Way`
 files/       copies of the code and of the other small files, under their absolute paths
 used.jsonl   those of the copies that a run has imported or read (see the guard's `sources`)
+failure.txt  the error with which the simulation has ended, until it is resumed
 """
 
 from __future__ import annotations
@@ -10,20 +11,22 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from p2pcodistill.assembly.mirror.additions import Additions, after_failure, by_top
 from p2pcodistill.assembly.mirror.folders import project_paths
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.journal import Journal
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.sources import USED_FILE, copy_of
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, Originals, entries
+from p2pcodistill.assembly.mirror.secret_keys import is_secret_key
 from p2pcodistill.assembly.mirror.start_files import Way
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import RunFolderError
 
-_LIST_FILE = "paths.json"
+_LIST_FILE, _FAILURE_FILE = "paths.json", "failure.txt"
 
 
 class Snapshot:
@@ -46,12 +49,23 @@ class Snapshot:
         self._copy(path for path, way in ways.items() if way == "file")
         self._write(originals, ways)
 
-    def extend(self, originals: Originals, run_root: Path) -> None:
-        """Take in what cannot have affected a run so far: code that none has used, and new paths that new arguments name."""
+    def note_failure(self, error: str) -> None:
+        """A run has failed with this `error`, perhaps for lack of a file."""
+        with suppress(OSError):  # there is no snapshot, or the disk is full
+            (self.folder / _FAILURE_FILE).write_text(error, encoding="utf-8", errors="replace")
+
+    def extend(self, originals: Originals, run_root: Path, is_output: Callable[[Path], bool]) -> Additions:
+        """Take in code that no run has used, new paths that new arguments name, and those that a failed run may have
+        lacked. `is_output` says whether runs write a path."""
         script, arguments, ways = self._read()
         used, present = self._used(script), _ways(originals, run_root)
+        new = {path: way for path, way in present.items() if path not in ways and path.suffix != ".py"}
         added = "\n".join({*originals.arguments} - {*arguments})
-        named = {path for path in present.keys() - ways.keys() if path.name in added}
+        named = {path for path in new if path.name in added}
+        left_out: list[Path] = []
+        if (failure := self.folder / _FAILURE_FILE).exists():
+            lacked, left_out = after_failure(new, failure.read_text(encoding="utf-8"), is_output)
+            named.update(lacked)
         taken = {
             path: way
             for path, way in present.items()
@@ -59,6 +73,8 @@ class Snapshot:
         }
         self._copy(path for path, way in taken.items() if way == "file")
         self._write(originals, ways | taken)
+        failure.unlink(missing_ok=True)
+        return Additions([*by_top(named)], [path for path in left_out if path not in named])
 
     def changed(self, script: Path | None) -> tuple[list[Path], list[Path]]:
         """The code, and the other files, that runs have used and that differ now. `script` is that of the next runs."""
@@ -95,11 +111,11 @@ class Snapshot:
         }
 
     def _copy(self, paths: Iterable[Path]) -> None:
-        """All code, and of the other files the smallest. A secret key stays in one place."""
+        """All code, and of the other files the smallest."""
         sizes, room_bytes = [], MAX_COPIED_BYTES
         for path in paths:
             with suppress(OSError):  # it is gone, or not this user's
-                if path.is_file() and not path.is_symlink() and path.suffix != ".key":
+                if path.is_file() and not path.is_symlink() and not is_secret_key(path):
                     sizes.append((0 if path.suffix == ".py" else path.stat().st_size, path))
         for num_bytes, path in sorted(sizes):
             if num_bytes > min(MAX_COPIED_FILE_BYTES, room_bytes):

@@ -17,6 +17,7 @@ from typing import Literal, TypeAlias
 
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES, birth_s, has_changed
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, mirrored
+from p2pcodistill.assembly.mirror.secret_keys import is_secret_key
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import RunPaths
@@ -48,7 +49,7 @@ class StartFiles:
         self._listed, sizes, room_bytes = {*paths}, [], MAX_COPIED_BYTES
         for path in self._listed:
             with suppress(OSError):  # it is gone, or not this user's
-                if path.is_file() and path.suffix != ".key":  # a secret key stays in one place
+                if path.is_file() and not is_secret_key(path):
                     sizes.append((path.stat().st_size, path))
         for num_bytes, path in sorted(sizes):
             if num_bytes > min(MAX_COPIED_FILE_BYTES, room_bytes):

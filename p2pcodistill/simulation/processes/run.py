@@ -56,7 +56,6 @@ from p2pcodistill.simulation.run_record import (
     note_shared_files,
     note_start,
     read_setup,
-    read_shared_files,
     write_run_record,
 )
 from p2pcodistill.simulation.scenario.checks import graph_notes
@@ -69,6 +68,7 @@ from p2pcodistill.simulation.scripts.code import settle_code
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
+from p2pcodistill.simulation.scripts.written import written_files
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice
 from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate, why_real_nodes
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
@@ -235,7 +235,9 @@ class _Simulation:
         resuming = f"to resume: p2pcodistill simulate --resume {shlex.quote(str(self._folder))}"
         try:
             stopped_by = self._run_in_either_mode()
-        except GroupError, KeyboardInterrupt:
+        except (GroupError, KeyboardInterrupt) as error:
+            if isinstance(error, GroupError):
+                Snapshot(self._folder / SNAPSHOT_FOLDER).note_failure(str(error))
             self._tell_early_end(self._how_to_go_on or f"finished jobs are kept; {resuming}")
             raise
         if stopped_by is not None:
@@ -244,7 +246,7 @@ class _Simulation:
         return 0
 
     def _tell_early_end(self, line: str) -> None:
-        print(*doubts([], None, read_shared_files(self._folder)), line, sep="\n", file=self._stream)
+        print(*doubts([], None, written_files(self._folder)), line, sep="\n", file=self._stream)
 
     def _run_in_either_mode(self) -> signal.Signals | None:
         try:

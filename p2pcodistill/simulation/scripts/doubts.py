@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 
 from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
 from p2pcodistill.report.arms import ArmResult
@@ -19,16 +20,19 @@ SAME_BATCHES = (
 _OVERFITTED_RATIO = 0.01
 
 
-def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequence[str]) -> list[str]:
-    """The warnings about these `arms`. `baseline` names the local-only one, and `shared_files` changed while they ran."""
+def doubts(arms: Sequence[ArmResult], baseline: str | None, written: Mapping[str, Path | None]) -> list[str]:
+    """The warnings about these `arms`. `baseline` names the local-only one. The user's files in `written` changed while
+    they ran, and some have an earlier copy."""
     told = []
-    if shared_files:
-        named = ", ".join(shared_files[:_MAX_NAMED_FILES])
-        if len(shared_files) > _MAX_NAMED_FILES:
-            named += " and others"
+    if shared := [name for name, copy in written.items() if copy is None]:
         told.append(
-            f"Warning: files that all runs share were written meanwhile: {named}. If the script saves them, its runs "
-            "overwrite each other's, and may resume from them: save in p2pcodistill.site().folder."
+            f"Warning: files that all runs share were written meanwhile: {_some_of(shared)}. If the script saves them, its "
+            "runs overwrite each other's, and may resume from them: save in p2pcodistill.site().folder."
+        )
+    if copied := [f"{name} (its earlier copy is {copy})" for name, copy in written.items() if copy]:
+        told.append(
+            f"Warning: files of yours changed meanwhile: {_some_of(copied)}. Unless you edited them, the script has "
+            "overwritten them: restore them from the copies, and save in p2pcodistill.site().folder."
         )
     lone = {arm.seed: arm.sites for arm in arms if arm.name == baseline}
     ways = dict.fromkeys(arm.name for arm in arms if arm.kind == "codistilled")
@@ -93,3 +97,7 @@ def _of_pair(together: SiteHistory, alone: SiteHistory) -> Iterator[str]:
     best = min(each for _, each in alone.evaluations)
     if best + _OVERFITTED_RATIO * abs(best) < loss < alone.evaluations[-1][1]:
         yield "the local-only baseline overfits, and would have won with early stopping: also try fewer steps"
+
+
+def _some_of(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_NAMED_FILES]) + " and others" * (len(names) > _MAX_NAMED_FILES)
