@@ -111,7 +111,8 @@ def join(
         class_axis: The class dimension of the logits.
         forward: `forward(model, inputs, state) -> (logits, state)` runs a teacher on a batch, where `state` is what
             a recurrent model carries between batches. The default calls `model(inputs)`, or `model(*inputs)` for a
-            tuple. The model may return a loss along with its logits.
+            tuple, or `model(**inputs)` for a dictionary that the model does not take whole. The model may return a
+            loss along with its logits.
         criterion: `criterion(logits, targets)` returns a scalar loss. If you pass targets to `Codistiller.loss`, the
             site uses it to compare each teacher with the student, and to exclude teachers that would do harm.
             Without `validate`, the distillation weights (the teachers' coefficients in the loss) are fitted to
@@ -136,7 +137,8 @@ def join(
             weights. The models must be classifiers, and their architectures may differ.
         teacher_models: For each teacher with a different architecture, an instance of its model, keyed by the site's
             name. It must take the same inputs and predict the same classes as `model`, and its weights are ignored.
-            `forward` is called with these models, too.
+            `forward` is called with these models, too. You may list any member, this site included, so that the same
+            dictionary suits every graph and the local-only baseline.
         make_teacher: A function that builds and parallelises an untrained model like `model`. Pass it if `model`
             cannot be copied, as with tensor parallelism.
         write: `write(teacher, num_rows, num_tokens)` samples token ids of shape `(num_rows, num_tokens)` from a
@@ -264,6 +266,7 @@ class Script(core.Extension):
         if (simulation := read_simulation()) is not None:
             from p2pcodistill.assembly.simulated import SimulatedCodistiller  # late: no real run needs it
 
+            options["members"] = (*simulation.members, *options.get("members", ()))
             return SimulatedCodistiller(simulation, part, config, **options)
         return Codistiller(part, config, **options)
 

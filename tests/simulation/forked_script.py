@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -49,6 +50,14 @@ def misbehave(step: int) -> None:
     if "grows" in does and step == 0:
         globals()["ballast"] = b"x" * (200 << 20)
         (site.folder / "grown").touch()
+    if "has workers" in does and step == 0:  # which share all that the site holds
+        globals()["ballast"] = b"x" * (200 << 20)
+        for _ in range(2):
+            if not os.fork():
+                time.sleep(1000)
+    if "caches" in does and step == 0:
+        Path(tempfile.gettempdir(), "shard").touch(exist_ok=False)
+        (site.folder / "temporary").write_text(tempfile.gettempdir())
     if "prints" in does:
         print("x" * 100_000)
 
@@ -73,6 +82,7 @@ def train() -> None:
         optimizer,
         validate=lambda model: F.cross_entropy(model(held_out[0]), held_out[1]),
         num_steps=NUM_STEPS,
+        teacher_models={str(number): model for number in range(site.num_sites) if "lists models" in does},
         weight=32,
     )
     if "sums" in does:

@@ -14,13 +14,15 @@ from torch import Tensor, nn
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.output_kind import WHERE
 from p2pcodistill.core.config.losses import LOSSES
-from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
+from p2pcodistill.core.losses.head_logits import HeadLogits, graph_output
 from p2pcodistill.core.losses.outputs import OutputSpec, are_probabilities
-from p2pcodistill.core.models.device_memory import TeachersTooLargeError
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between, in_one_line, is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.layout import suggested_forward
+from p2pcodistill.core.strategies.distillation.strategy import Distillation
+from p2pcodistill.core.strategies.distillation.teacher_batch import BATCH_NOT_FIRST, TeacherBatch
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
 
@@ -42,9 +44,7 @@ class ClassAxisCheck(Check):
                 f"class_axis={axis} is no axis of outputs of the shape {tuple(logits.shape)}: correct it"
             )
         if self._share < 1 and logits.ndim > 1 and axis % logits.ndim == 0:
-            raise ConfigError(
-                "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
-            )
+            raise ConfigError(BATCH_NOT_FIRST)
         return batch
 
 
@@ -58,15 +58,16 @@ class DryRunCheck(Check):
     def before_loss(self, batch: Batch) -> Batch:
         context = self._context
         if not context.gate.has_batches:
-            rows = self._distillation.teacher_batch_for(batch)
-            _dry_run(context, rows.logits, rows.inputs, rows.targets)
+            batch_of_teachers = self._distillation.teacher_batch_for(batch)
+            _dry_run(context, self._distillation.comparison, batch_of_teachers)
             context.gate.has_batches = True
             if self._distillation.fit is not None:
-                context.judge.check_forward(rows.inputs)
+                context.judge.check_forward(batch_of_teachers.inputs)
         return batch
 
 
-def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> None:
+def _dry_run(context: Context, comparison: Comparison, batch: TeacherBatch) -> None:
+    logits, inputs, targets = batch[:3]
     student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
     is_sharded = bank.student.is_sharded
@@ -82,7 +83,7 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
             "the model was replaced since, for example by loading it, call join after that"
         )
     for name in bank.kinds:
-        _run_teacher(context, name, logits, inputs, own)
+        _run_teacher(context, comparison, name, batch, own)
     try:
         gate.measure(logits, targets)
     except Exception as error:
@@ -94,22 +95,25 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
         ) from error
 
 
-def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: set[int]) -> None:
+def _run_teacher(
+    context: Context, comparison: Comparison, name: str, batch: TeacherBatch, own: set[int]
+) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
     bank, config, outputs = context.teachers, context.config, context.gate.outputs
+    logits, inputs = batch[:2]
     given = all_tensors(inputs)
     versions = [_version_of(tensor) for tensor in given]
+    example = ""
     try:
         with torch.no_grad():
-            theirs = gather_like(bank.runner.prepare(inputs, name), logits)
-        if outputs.kind != "none":
-            # With its gradient, because the memory for it must not be missing only after burn-in.
-            psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
-            psi.backward()  # type: ignore[no-untyped-call]
-        elif theirs.shape != logits.shape:
-            raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
+            theirs = comparison.align(name, bank.runner.prepare(inputs, name), batch)
+        if theirs.shape != logits.shape:
+            example = suggested_forward(theirs.shape, logits.shape)
+            raise ValueError(
+                f"its outputs have the shape {tuple(theirs.shape)}, the student's {tuple(logits.shape)}"
+            )
     except Exception as error:  # whatever it is, the message quotes it
-        if is_transient_error(error) or isinstance(error, TeachersTooLargeError):
+        if is_transient_error(error) or isinstance(error, ConfigError):
             raise
         if not bank.is_like_student(name):
             raise ConfigError(
@@ -118,8 +122,10 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
             ) from error
         raise ConfigError(
             f"the model cannot be run as a teacher on this batch ({in_one_line(error)}): give p2pcodistill.join a forward= "
-            "that gets the student's logits from the inputs given to loss"
+            f"that gets the student's logits from the inputs given to loss{example and ', such as '}{example}"
         ) from error
+    if outputs.kind != "none":
+        comparison.dry_run(batch, theirs)
     if LOSSES[config.loss].needs_classes and not any(
         isinstance(each, HeadLogits) for each in (logits, theirs)
     ):
@@ -204,7 +210,8 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
         ):  # the other ranks may go on gathering the teacher
             raise
         return set()
-    return _weights_behind(logits, all_tensors(inputs))
+    outputs = all_tensors(graph_output(logits))
+    return {weight for each in outputs for weight in _weights_behind(each, all_tensors(inputs))}
 
 
 def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:

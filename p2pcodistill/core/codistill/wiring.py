@@ -4,8 +4,9 @@ checks."""
 from __future__ import annotations
 
 import functools
+import itertools
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -35,7 +36,7 @@ from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_and_strip_metadata
 from p2pcodistill.core.observer.observer import UpdateObserver
-from p2pcodistill.core.strategies.base import Context, Strategy, TeachingStrategy
+from p2pcodistill.core.strategies.base import Context, Strategy, TeachingStrategy, require_members
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
@@ -55,6 +56,8 @@ class CodistillerOptions:
     teachers: Sequence[Mapping[str, float]]
     """A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its positive
     weight. There is a single table if the graph never changes, and none without teachers."""
+    members: Sequence[str] = ()
+    """The sites that a script may name besides the teachers."""
     num_students: int = 1
     """The neighbours that learn from this student. If there are none, it publishes nothing."""
     clock: Callable[[], float] = time.monotonic
@@ -87,6 +90,11 @@ class CodistillerOptions:
     strategies: Sequence[Strategy] = ()
     optimizer: GivenOptimizers | None = None
 
+    @property
+    def all_members(self) -> list[str]:
+        """The `members` and the `teachers`."""
+        return [*dict.fromkeys(itertools.chain(self.members, *self.teachers))]
+
 
 class CodistillerComponents:
     """The components of one codistiller. All ranks create them at the same time. Raises ConfigError."""
@@ -118,6 +126,10 @@ class CodistillerComponents:
         """False if predictions travel in their place."""
 
         part = ModelPart.of(model, given.published, config.local) if stand_in is None else stand_in.part
+        if given.exchange is not None:
+            _check_teacher_models(given, has_predictions=stand_in is not None)
+            if self.collaboration.writes_weights:
+                _require_one_architecture(part, given)
         if stand_in is None and given.make_teacher is not None:
             part = replace(part, make_copy=given.make_teacher)
         # Ranks may join before DDP has given them all the same weights.
@@ -148,10 +160,6 @@ class CodistillerComponents:
         self.stopwatch = Stopwatch(given.clock, timed_on)  # a GPU's events measure real time
 
         context = self._context(student, no_teachers, ranks, warn)
-        if given.exchange is not None:
-            _check_teacher_models(
-                given.teacher_models, context.teachers.teachers, has_predictions=stand_in is not None
-            )
         self.batches = BatchRouter(
             context,
             self.strategies,
@@ -175,7 +183,7 @@ class CodistillerComponents:
         return TeacherCollaboration(
             given.exchange,
             given.teachers,
-            given.teacher_models,
+            of_teachers(given.teacher_models, given.teachers),
             published=given.published,
             has_students=given.num_students > 0,
             on_host=config.keeps_neighbours_on_host and not given.strategies,
@@ -220,6 +228,8 @@ class CodistillerComponents:
             write=given.write,
             exchange=given.exchange,
             observer=self.observer,
+            teaching=self.teaching,
+            members=None if given.exchange is None else given.all_members,
         )
         context = self.collaboration.setup(alone, self.strategies)
         return replace(context, judge=judge_of(context.teachers, context.gate))
@@ -237,18 +247,28 @@ def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) ->
         )
 
 
-def _check_teacher_models(
-    models: Collection[str], teachers: Collection[str], *, has_predictions: bool
-) -> None:
-    """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
-    if models and has_predictions:
+def of_teachers[Model](
+    models: Mapping[str, Model], schedule: Sequence[Mapping[str, float]]
+) -> dict[str, Model]:
+    """Those of the members' `models` whose sites teach in any table of the `schedule`."""
+    return {name: model for name, model in models.items() if any(name in table for table in schedule)}
+
+
+def _require_one_architecture(part: ModelPart, given: CodistillerOptions) -> None:
+    """Raise ConfigError if `teacher_models` shows that a member of a global model has another model than `part`."""
+    for name, model in of_teachers(given.teacher_models, given.teachers).items():
+        if ModelPart.of(model, given.published).schema() != part.schema():
+            raise ConfigError(
+                f"teacher_models= gives {name!r} another architecture, but a global model needs the same at all sites: "
+                "codistil instead, or let all sites build the same model"
+            )
+
+
+def _check_teacher_models(given: CodistillerOptions, *, has_predictions: bool) -> None:
+    """Raise ConfigError if there are models for others than the members, or for neighbours that only send predictions."""
+    if given.teacher_models and has_predictions:
         raise ConfigError(
             "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
             "as models may differ anyway"
         )
-    for name in models:
-        if name not in teachers:
-            listed = ", ".join(teachers) or "it has none"
-            raise ConfigError(
-                f"teacher_models= names {name!r}, who does not teach this site ({listed}): correct it"
-            )
+    require_members(given.teacher_models, given.all_members, "teacher_models")

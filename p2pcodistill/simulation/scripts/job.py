@@ -9,6 +9,8 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals, mirrored
+from p2pcodistill.assembly.mirror.snapshot import Snapshot
+from p2pcodistill.assembly.mirror.temporary import own_temporary_folder
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
     NUMBER_VARIABLE,
@@ -71,6 +73,7 @@ class ScriptJob:
                 self._run_root,
                 originals.roots,
                 shared=originals.shared,
+                sources=Snapshot(originals.snapshot).paths() if originals.snapshot else None,
             )
         )
 
@@ -78,9 +81,14 @@ class ScriptJob:
         """The variables for the node of `site`, or for its impostor's `machine`, on top of `others`. A lone site keeps its
         number, and so its data."""
         python_path = {**os.environ, **others}.get("PYTHONPATH")
-        simulation = Simulation(start_file=self._start_file, **budget_shares(self._scenario, self._job.arm))
+        simulation = Simulation(
+            start_file=self._start_file,
+            members=self._scenario.site_names,
+            **budget_shares(self._scenario, self._job.arm),
+        )
         variables = {
             **self._originals.environment(self._start_file.parent / (machine or site), python_path),
+            **self._folders.enter_context(own_temporary_folder(self._originals.handover.temporary)),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
             NUM_SITES_VARIABLE: str(len(self._scenario.sites)),
             SEED_VARIABLE: str(self._job.seed),
@@ -122,19 +130,25 @@ class ScriptJob:
         self._start_line.open_if_ready()
 
     def close(self) -> None:
-        """Tidy the working folders."""
+        """Tidy the working folders, and remove the temporary ones."""
         self._folders.close()
 
 
 def originals_of(
-    scenario: ScenarioConfig, started_in: Path, handover: MirrorSettings | None = None
+    scenario: ScenarioConfig,
+    started_in: Path,
+    handover: MirrorSettings | None = None,
+    *,
+    snapshot: Path | None = None,
 ) -> Originals:
     """The user's files, with the arguments of all sites and arms."""
     arguments = [*scenario.group.script_arguments]
     arguments += [argument for site in scenario.sites for argument in site.script_arguments]
     arguments += [argument for arm in scenario.arms for argument in arm.script_arguments]
     group = scenario.group
-    return Originals(group.script, arguments, started_in, shared=group.shared_folders, handover=handover)
+    return Originals(
+        group.script, arguments, started_in, shared=group.shared_folders, snapshot=snapshot, handover=handover
+    )
 
 
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:

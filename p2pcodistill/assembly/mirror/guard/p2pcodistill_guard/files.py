@@ -25,6 +25,11 @@ _STATX = struct.Struct("=I76xqI164x")
 """`stx_mask` and `stx_btime`, from linux/stat.h."""
 
 
+def path_of(name: object) -> Path | None:
+    """None for a descriptor or a buffer."""
+    return Path(os.fsdecode(name)).absolute() if isinstance(name, str | bytes | os.PathLike) else None
+
+
 def content_of(path: Path) -> Literal["weights", "objects", "text", "other"]:
     """`objects` are pickles, archives and arrays, which may be a model, too. Raises OSError."""
     with path.open("rb") as file:
@@ -73,6 +78,15 @@ def has_changed(path: Path, launches: Sequence[Sequence[float]]) -> bool:
         return True
     # A file that is moved or unpacked keeps an old mtime.
     return any(begin <= at_s <= end for begin, end in launches for at_s in (status.st_mtime, status.st_ctime))
+
+
+def is_unchanged_copy(copy: Path, original: Path) -> bool:
+    """Whether both have the same size and modification time, as after `shutil.copy2` or through a link."""
+    try:
+        one, other = copy.stat(), original.stat()
+    except OSError:
+        return False
+    return (one.st_size, one.st_mtime_ns) == (other.st_size, other.st_mtime_ns)
 
 
 def birth_s(path: Path) -> float:

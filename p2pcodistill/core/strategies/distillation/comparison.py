@@ -1,0 +1,132 @@
+"""Compares the student's predictions with those of its teachers: the distillation loss psi.
+
+Everything that distils goes through `Comparison`: training batches, further inputs, the dry run and the frozen teachers
+of a global model. They only differ in the inputs and the teachers that they bring.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.batch_checks import GatedPrediction, mask_invalid_teachers
+from p2pcodistill.core.losses.head_logits import gather_like, graph_output, materialize
+from p2pcodistill.core.losses.masks import without_padding, zero_outside
+from p2pcodistill.core.models.forward import State, all_tensors, part_of_shape
+from p2pcodistill.core.models.subclasses import strip_metadata
+from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss
+from p2pcodistill.core.strategies.distillation.layout import LoopLayout
+from p2pcodistill.core.strategies.distillation.teacher_batch import BATCH_NOT_FIRST, TeacherBatch
+from p2pcodistill.errors import ConfigError
+
+_COPY = ""
+"""A name that no site has."""
+
+
+class Comparison:
+    """A `custom_loss` replaces the configured one. If it `skips_padding`, targets of -100 stand for a missing mask."""
+
+    def __init__(
+        self, context: Context, custom_loss: TeacherLoss | None = None, *, skips_padding: bool = False
+    ) -> None:
+        self._context, self._gate = context, context.gate
+        self._custom_loss, self._skips_padding = custom_loss, skips_padding
+        self._layout = LoopLayout(context)
+
+    def spread_mask(self, batch: Batch) -> Batch:
+        """The `batch`, with a mask that has the axes of its logits. Raises ValueError if it has the wrong shape."""
+        mask = batch.mask
+        return batch if mask is None else batch._replace(mask=self._gate.outputs.spread(mask, batch.logits))
+
+    def whole(self, batch: Batch) -> TeacherBatch:
+        """All examples of a `batch` as the script has passed it."""
+        return TeacherBatch.of(self.spread_mask(batch._replace(logits=self._gate.comparable(batch.logits))))
+
+    def align(self, name: str, outputs: Any, batch: TeacherBatch) -> Tensor:
+        """The prediction of the model `name`: its `outputs`, in the form of the student's logits."""
+        if self._gate.outputs.kind == "none":
+            outputs = self._one_tensor(outputs, batch.logits)
+        if batch.traced is not None and isinstance(batch.logits, Tensor):
+            outputs = gather_like(outputs, batch.logits)
+            is_cut = batch.traced.logits.shape != batch.logits.shape
+            if (rearrangement := self._layout.find(outputs, batch.traced, is_cut=is_cut)) is None:
+                return batch.logits.detach()  # the student's own prediction teaches it nothing
+            if is_cut and rearrangement.source_axis(0) % outputs.ndim:
+                raise ConfigError(BATCH_NOT_FIRST)
+            outputs = rearrangement(outputs)
+        bank = self._context.teachers
+        is_copy = name not in bank.teachers or bank.is_like_student(name)
+        theirs = batch.postprocessing.of(outputs, batch.logits, is_copy=is_copy)
+        return zero_outside(batch.mask, theirs) if theirs.shape == batch.logits.shape else theirs
+
+    def _one_tensor(self, outputs: Any, logits: Tensor) -> Any:
+        """Outputs that are not distilled may be anything. The gate needs the part that its criterion takes, or else only
+        a tensor that is finite if they are."""
+        if self._gate.criterion is not None or not isinstance(logits, Tensor):
+            return part_of_shape(outputs, logits.shape)
+        tops = [
+            full_tensor(each).max().float().to(logits.device) for each in all_tensors(outputs) if each.numel()
+        ]
+        return torch.stack([logits.new_zeros((), dtype=torch.float32), *tops]).max().expand(logits.shape)
+
+    def psi(
+        self,
+        batch: TeacherBatch,
+        predictions: Mapping[str, Tensor | GatedPrediction],
+        shares: Mapping[str, float],
+    ) -> Tensor:
+        """psi(the mean of the teachers' predictions by their `shares`, the student's prediction).
+
+        A teacher is left out if its prediction is not finite, or if the gate has excluded it from this batch.
+        """
+        teachers = [
+            each if isinstance(each, GatedPrediction) else self._gate.check_finite(each, batch.logits)
+            for each in map(predictions.__getitem__, shares)
+        ]
+        weights, has_any = mask_invalid_teachers([*shares.values()], [each.is_sound for each in teachers])
+        mask = batch.mask
+        if mask is None and self._skips_padding:
+            mask = without_padding(self._gate.outputs, batch.logits, strip_metadata(batch.targets))
+        if self._custom_loss is not None:
+            whole = Batch(materialize(batch.logits), batch.inputs, batch.targets, mask)
+            return (
+                self._custom_loss.distil(whole, [materialize(each.logits) for each in teachers], weights)
+                * has_any
+            )
+        tops = [each.tops for each in teachers if each.tops is not None]
+        have_tops = len(tops) == len(teachers)
+        psi = self._gate.outputs.distillation_loss(
+            batch.logits if batch.uncut is None else batch.uncut,
+            [each.given if have_tops else each.logits for each in teachers],
+            weights,
+            self._context.config,
+            mask=mask,
+            num_rows=None if batch.uncut is None else batch.logits.shape[0],
+            tops=tops if have_tops else None,
+        )
+        return psi * has_any
+
+    def dry_run(self, batch: TeacherBatch, prediction: Tensor) -> None:
+        """Compute psi and its gradient for nothing, so that their memory is not missing only after burn-in. No weight gets
+        a gradient, not even one of a custom loss."""
+        leaf = batch.logits.detach().requires_grad_()
+        psi = self.psi(batch._replace(logits=leaf, uncut=None), {_COPY: prediction}, {_COPY: 1.0})
+        if psi.requires_grad:
+            torch.autograd.grad(psi, graph_output(leaf), allow_unused=True)
+
+    def predict(self, copy: nn.Module, batch: Batch, state: State) -> tuple[TeacherBatch, Tensor, State]:
+        """Run a `copy` of the student that is not in the teacher bank on all of a training batch. Returns that batch, the
+        prediction and the copy's next recurrent state."""
+        with torch.no_grad():
+            outputs, state = self._context.forward(copy, batch.inputs, state)
+        whole = self.whole(batch)._replace(traced=batch)
+        return whole, self.align(_COPY, outputs, whole), state
+
+    def psi_of_copy(self, copy: nn.Module, batch: Batch, state: State) -> tuple[Tensor, State]:
+        """psi with such a `copy` as the only teacher, and its next recurrent state."""
+        whole, prediction, state = self.predict(copy, batch, state)
+        return self.psi(whole, {_COPY: prediction}, {_COPY: 1.0}), state
