@@ -134,7 +134,7 @@ def deal(folder: Path, rows: dict[str, Any], job: Job, setting: Setting, seed: i
     if num_rows < num_needed:
         raise UserError(f"the data have {num_rows:,} rows, and this job needs {num_needed:,}: give it more")
     hands = np.random.default_rng(seed).permutation(num_rows)[:num_needed].reshape(len(job.sites), -1)
-    settings = asdict(setting) | {"seed": seed, "sites": job.sites, "networks": job.networks}
+    settings: dict[str, Any] = asdict(setting) | {"seed": seed, "sites": job.sites, "networks": job.networks}
     for index, (site, hand) in enumerate(zip(job.sites, hands, strict=True)):
         parts = zip(PARTS, np.split(hand, np.cumsum(job.sizes[:-1])), strict=True)
         arrays = {part + suffix: array[own] for part, own in parts for suffix, array in rows.items()}

@@ -56,7 +56,7 @@ class PriceSite:
         self._optimizer = torch.optim.AdamW(self.model.parameters(), weight_decay=decay, fused=True)
 
     def _build(self, network: str) -> nn.Module:
-        model: nn.Module = NETWORKS[network]().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        model: nn.Module = NETWORKS[network]().to(memory_format=torch.channels_last)
         return self._work.watch(model)
 
     def _predict(self, model: nn.Module, part: str) -> tuple[Tensor, Tensor]:
