@@ -362,6 +362,7 @@ def rank_main(rank: int, folder: Path) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_ddp_and_fsdp2_take_keywords_and_transposed_logits(tmp_path: Path) -> None:
     run_ranks(__file__, tmp_path)
 
