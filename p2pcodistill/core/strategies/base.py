@@ -431,8 +431,8 @@ class TeacherLoss(Strategy):
 
         Args:
             batch: The examples on which the teachers were run. Its `mask` is the script's, or else leaves out
-                the targets of -100. It has the same axes as the `logits`. On written text
-                and other further inputs, its `targets` are None.
+                the targets of -100. It has the same axes as the `logits`. On written text and other further inputs,
+                its `targets` are None.
             predictions: Each teacher's logits.
             weights: Each teacher's weight. The weights sum to 1.
 
