@@ -21,7 +21,7 @@ from p2pcodistill.core.losses.outputs import OutputKind
 from p2pcodistill.core.models.forward import Forward, State
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy
-from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 
 TEACHER_WEIGHT = 0.5
 RATE_SHARE = 0.5
@@ -129,7 +129,7 @@ class _Teacher(Strategy):
         self.state: State = None
 
     def setup(self, context: Context) -> None:
-        self._context, self._comparison = context, Comparison(context)
+        self._context, self._comparison = context, TeacherComparison(context)
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         if self._context.gate.outputs.kind == "none":

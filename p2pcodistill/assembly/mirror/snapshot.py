@@ -29,7 +29,7 @@ from p2pcodistill.errors import RunFolderError
 _LIST_FILE, _FAILURE_FILE = "paths.json", "failure.txt"
 
 
-class Snapshot:
+class ProjectSnapshot:
     """The snapshot in `folder`. Its methods raise OSError, and RunFolderError if it is damaged."""
 
     def __init__(self, folder: Path) -> None:

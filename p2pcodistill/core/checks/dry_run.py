@@ -19,7 +19,7 @@ from p2pcodistill.core.losses.outputs import OutputSpec, are_probabilities
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between, in_one_line, is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
-from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 from p2pcodistill.core.strategies.distillation.layout import suggested_forward
 from p2pcodistill.core.strategies.distillation.strategy import Distillation
 from p2pcodistill.core.strategies.distillation.teacher_batch import BATCH_NOT_FIRST, TeacherBatch
@@ -66,7 +66,7 @@ class DryRunCheck(Check):
         return batch
 
 
-def _dry_run(context: Context, comparison: Comparison, batch: TeacherBatch) -> None:
+def _dry_run(context: Context, comparison: TeacherComparison, batch: TeacherBatch) -> None:
     logits, inputs, targets = batch[:3]
     student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
@@ -96,7 +96,7 @@ def _dry_run(context: Context, comparison: Comparison, batch: TeacherBatch) -> N
 
 
 def _run_teacher(
-    context: Context, comparison: Comparison, name: str, batch: TeacherBatch, own: set[int]
+    context: Context, comparison: TeacherComparison, name: str, batch: TeacherBatch, own: set[int]
 ) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
     bank, config, outputs = context.teachers, context.config, context.gate.outputs

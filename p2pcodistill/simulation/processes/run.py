@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
-from p2pcodistill.assembly.mirror.snapshot import Snapshot
+from p2pcodistill.assembly.mirror.snapshot import ProjectSnapshot
 from p2pcodistill.cli.node_ranks import has_gpu_driver
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.node.workers.program import require_program
@@ -237,7 +237,7 @@ class _Simulation:
             stopped_by = self._run_in_either_mode()
         except (GroupError, KeyboardInterrupt) as error:
             if isinstance(error, GroupError):
-                Snapshot(self._folder / SNAPSHOT_FOLDER).note_failure(str(error))
+                ProjectSnapshot(self._folder / SNAPSHOT_FOLDER).note_failure(str(error))
             self._tell_early_end(self._how_to_go_on or f"finished jobs are kept; {resuming}")
             raise
         if stopped_by is not None:
@@ -331,7 +331,7 @@ class _Simulation:
             else:
                 kept += [place.node_file for place in node_files(job, folder) if place.node_file.exists()]
                 progress.end(stage[job.name], duration_s)
-        script, snapshot = scenario.group.script, Snapshot(self._folder / SNAPSHOT_FOLDER)
+        script, snapshot = scenario.group.script, ProjectSnapshot(self._folder / SNAPSHOT_FOLDER)
         edited_s = script.stat().st_mtime if script and script.exists() and not snapshot.exists else 0.0
         if any(edited_s > node_file.stat().st_mtime for node_file in kept):
             print(

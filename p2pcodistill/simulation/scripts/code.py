@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.additions import Additions
 from p2pcodistill.assembly.mirror.originals import mirrored
-from p2pcodistill.assembly.mirror.snapshot import Snapshot
+from p2pcodistill.assembly.mirror.snapshot import ProjectSnapshot
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.results import RESULT_FILE
 from p2pcodistill.simulation.files import REPLACED_FOLDER, SNAPSHOT_FOLDER, move_to_replaced
@@ -27,7 +27,7 @@ def settle_code(scenario: ScenarioConfig, folder: Path, started_in: Path) -> lis
     If code has changed that finished runs have used, all runs are set aside, unless a search has made its choice with that
     code. A simulation that has finished runs without a snapshot gets none. Raises ConfigError and RunFolderError.
     """
-    snapshot, run_root = Snapshot(folder / SNAPSHOT_FOLDER), folder.resolve().parent
+    snapshot, run_root = ProjectSnapshot(folder / SNAPSHOT_FOLDER), folder.resolve().parent
     stages = [each for each in (folder, folder / SEARCH_FOLDER) if has_finished_jobs(each)]
     if stages and not snapshot.exists:
         return []

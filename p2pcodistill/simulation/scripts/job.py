@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals, mirrored
-from p2pcodistill.assembly.mirror.snapshot import Snapshot
+from p2pcodistill.assembly.mirror.snapshot import ProjectSnapshot
 from p2pcodistill.assembly.mirror.temporary import own_temporary_folder
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
@@ -73,7 +73,7 @@ class ScriptJob:
                 self._run_root,
                 originals.roots,
                 shared=originals.shared,
-                sources=Snapshot(originals.snapshot).paths() if originals.snapshot else None,
+                sources=ProjectSnapshot(originals.snapshot).paths() if originals.snapshot else None,
             )
         )
 

@@ -23,7 +23,7 @@ from p2pcodistill import CodistillationConfig, Codistiller, Strategy
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models.rearrangement import rearrangements_of
 from p2pcodistill.core.strategies.base import Batch
-from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WeightsAveraged, WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
@@ -165,7 +165,9 @@ def test_temperatures_and_a_prior_are_followed_through_it() -> None:
 
 def test_the_frozen_teacher_of_a_global_model_gets_it_too() -> None:
     student, frozen, loop = Tagger(0), Tagger(1).eval(), LOOPS["transpose and flatten"][0]
-    comparison = Comparison(Codistiller(student, CodistillationConfig(), exchange=None, teachers=[]).context)
+    comparison = TeacherComparison(
+        Codistiller(student, CodistillationConfig(), exchange=None, teachers=[]).context
+    )
     batch = Batch(logits := loop(student(tokens := tokens_of(5, 5))), tokens, None, None)
     assert comparison.psi_of_copy(frozen, batch, None)[0].item() == psi(logits, loop(frozen(tokens)))
 

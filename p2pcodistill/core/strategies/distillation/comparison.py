@@ -1,6 +1,6 @@
 """Compares the student's predictions with those of its teachers: the distillation loss psi.
 
-Everything that distils goes through `Comparison`: training batches, further inputs, the dry run and the frozen teachers
+Everything that distils goes through this class: training batches, further inputs, the dry run and the frozen teachers
 of a global model. They only differ in the inputs and the teachers that they bring.
 """
 
@@ -27,7 +27,7 @@ _COPY = ""
 """A name that no site has."""
 
 
-class Comparison:
+class TeacherComparison:
     """A `custom_loss` replaces the configured one. If it `skips_padding`, targets of -100 stand for a missing mask."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Comparison:
         """The prediction of the model `name`: its `outputs`, in the form of the student's logits."""
         if self._gate.outputs.kind == "none":
             outputs = self._one_tensor(outputs, batch.logits)
-        if batch.traced is not None and isinstance(batch.logits, Tensor):
+        if batch.traced is not None and isinstance(batch.traced.logits, Tensor):
             outputs = gather_like(outputs, batch.logits)
             is_cut = batch.traced.logits.shape != batch.logits.shape
             if (rearrangement := self._layout.find(outputs, batch.traced, is_cut=is_cut)) is None:

@@ -22,7 +22,7 @@ from p2pcodistill.core.models.forward import Forward, State, own_containers
 from p2pcodistill.core.models.sharding import replicated_by_ddp, sharded_root, with_own_backward
 from p2pcodistill.core.models.trial_runs import autograd_nodes_between
 from p2pcodistill.core.strategies.base import Batch, Context, Teachers, require_members
-from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 from p2pcodistill.core.strategies.distillation.selection import TeacherSelection, TeacherWeights
 from p2pcodistill.errors import ConfigError
 
@@ -31,7 +31,7 @@ class FurtherInputs:
     """Computes the distillation loss on further inputs at one rank. If the model is sharded, all ranks make the same
     calls."""
 
-    def __init__(self, context: Context, selection: TeacherSelection, comparison: Comparison) -> None:
+    def __init__(self, context: Context, selection: TeacherSelection, comparison: TeacherComparison) -> None:
         self._context, self._selection, self._comparison = context, selection, comparison
         self._step = 0
         self._has_run = self._knows_wrapper = False

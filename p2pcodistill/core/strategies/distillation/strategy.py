@@ -25,7 +25,7 @@ from torch import Tensor
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.balance import GradientBalancer, GradientJunction
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, TeachingStrategy
-from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 from p2pcodistill.core.strategies.distillation.further_inputs import FurtherInputs
 from p2pcodistill.core.strategies.distillation.measuring import BatchMonitor
 from p2pcodistill.core.strategies.distillation.selection import TeacherSelection
@@ -108,7 +108,7 @@ class Distillation(TeachingStrategy):
         self.selection = TeacherSelection(
             context, self.fit, admits=self._admits, has_custom_loss=self.custom_loss is not None
         )
-        self.comparison = Comparison(
+        self.comparison = TeacherComparison(
             context, self.custom_loss, skips_padding=self.fit is not None or self.custom_loss is not None
         )
         self.further_inputs = FurtherInputs(context, self.selection, self.comparison)

@@ -18,7 +18,7 @@ from p2pcodistill.core.models.local import SharedLocalTensors
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import PackedTensor, copy_packed
 from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
-from p2pcodistill.core.strategies.distillation.comparison import Comparison
+from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import FlatLayout
@@ -55,7 +55,7 @@ class FrozenTeacher(TeachingStrategy):
         self._failure = ""
 
     def setup(self, context: Context) -> None:
-        self._context, self._comparison = context, Comparison(context)
+        self._context, self._comparison = context, TeacherComparison(context)
 
     def running(self, step: int) -> Collection[str]:
         """The copy runs on trial, or while it has weights and a `share`."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals
-from p2pcodistill.assembly.mirror.snapshot import Snapshot
+from p2pcodistill.assembly.mirror.snapshot import ProjectSnapshot
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.files.limits import raise_limit
 from p2pcodistill.core.node.workers.group_process import environment_of, same_hashes
@@ -60,7 +60,7 @@ class ScriptTemplate(Template):
         own = (*_ALWAYS_USED, *(_OF_GLOBAL_MODELS if has_global_model else ()))
         script, folder = scenario.group.script, originals.started_in
         if originals.snapshot is not None:
-            source_of = Snapshot(originals.snapshot).source_of
+            source_of = ProjectSnapshot(originals.snapshot).source_of
             script, folder = script and source_of(script), source_of(folder)
         imports = imports_of(script or scenario.group.module, environment, also=own, started_in=folder)
         raise_limit()  # for the template and the jobs, which take three descriptors for each site
