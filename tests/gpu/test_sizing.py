@@ -114,7 +114,9 @@ def test_memory_is_what_the_manual_says(name, sites, gpu, nothing_borrowed, monk
     assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1
     averaging = 4 * 4 * name.startswith("averaging")
     if "global_model" in case["tables"]:
-        assert pinned <= 4 + 4 + 5 * 2 + 2, "the correction, the start, contributions and importance"
+        assert pinned <= 4 + 4 + 5 * 2 + 2 + 2, (
+            "the correction, the start, contributions, importance, and a frame that a late thread still holds"
+        )
     else:
         assert pinned <= 4 + 2 + 2 * 2 + 1 + averaging, (
             "a snapshot, its reference, two of a teacher, and codes"
