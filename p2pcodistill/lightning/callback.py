@@ -187,7 +187,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         )
         if self._budget is not None:
             self._budget.follow()
-        if self._step % max(1, trainer.log_every_n_steps) == 0:
+        if trainer.log_every_n_steps and self._step % trainer.log_every_n_steps == 0:
             self._log(trainer, pl_module)
         if codistiller.stop_requested:
             end_training(trainer)

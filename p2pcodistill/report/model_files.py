@@ -24,7 +24,7 @@ from p2pcodistill.results.writing import earlier_results
 _MAX_EARLIER = 6
 _NO_RESULTS = {
     INTERRUPTED_MODEL_FILE: "The weights of an interrupted training are",
-    REPLACED_MODEL_FILE: "The weights of a repeated training are",
+    REPLACED_MODEL_FILE: "The weights that finish() has replaced are",
 }
 
 

@@ -20,6 +20,8 @@ def set_aside_lines(folder: Path, state: SiteState) -> Iterator[str]:
         if is_behind:  # the training has gone on from that result
             return
         yield "This run was already finished, so its result is unchanged and does not include this launch's training."
+    elif aside.cause == "uncontributed":
+        yield "The weights had changed since this site's last contribution, and finish() replaced them by the global model."
     elif is_behind and state.is_set_aside_earlier:
         if not aside.failure:
             yield (
@@ -32,7 +34,7 @@ def set_aside_lines(folder: Path, state: SiteState) -> Iterator[str]:
         yield f"{printable(aside.error)} has ended the training after step {aside.step}{unfinished}."
     if aside.failure:
         yield f"The weights of step {aside.step} could not be saved: {whole(aside.failure)}."
-    elif aside.cause != "replaced" and lacks_global_model(state):
+    elif aside.cause in ("error", "stop") and lacks_global_model(state):
         yield from local_weights_lines(state, aside.step, file, file)
     else:
         yield from file_lines(f"The weights of step {aside.step} are in", file, file)

@@ -87,6 +87,12 @@ class WriteAndTest(FinalModelHandler):
             with awaiting_rank_zero(self._context.ranks, "replacing"):
                 self._kept.unkept.save_replaced(step)
 
+    def save_uncontributed(self, step: int) -> None:
+        """See `FinalModelHandler`."""
+        self._is_unsaved = False
+        with awaiting_rank_zero(self._context.ranks, "replacing"):
+            self._kept.unkept.save_replaced(step, "uncontributed")
+
     def _take_unsaved(self) -> bool:
         """Whether the model has updates of this launch that no file has. The caller sees to them."""
         is_unsaved, self._is_unsaved = self._is_unsaved, False

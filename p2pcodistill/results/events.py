@@ -53,7 +53,8 @@ class ModelNotSaved(Event, name="model-not-saved"):
 class WeightsSetAside(Event, name="weights-set-aside"):
     """The weights after `step` updates do not become the result, and are at `path` unless there is a `failure`.
 
-    The `cause` is `error`, `stop`, or `replaced` for an earlier result that has taken their place."""
+    The `cause` is `error`, `stop`, `replaced` for an earlier result that has taken their place, or `uncontributed` for
+    changes that the final global model lacks."""
 
     step: int
     path: str

@@ -23,6 +23,9 @@ from p2pcodistill.results.events import (
     model_in_words,
 )
 
+_BESIDE_RESULT = ("replaced", "uncontributed")
+"""The causes of `WeightsSetAside` in a launch that also ends with a result."""
+
 
 @dataclass(frozen=True, slots=True)
 class SiteMetrics:
@@ -59,7 +62,7 @@ class ResultStatus(CoreState):
                 self.tested, self.untested = {}, {}
                 self.kept_model = self.unsaved_model = None
                 self.is_set_aside_earlier = True
-                if self.set_aside and self.set_aside.cause == "replaced":
+                if self.set_aside and self.set_aside.cause in _BESIDE_RESULT:
                     self.set_aside = None
             case TrainingRefused() if self._of_last_launch is not None:
                 self.tested, self.kept_model, self.unsaved_model = self._of_last_launch
@@ -71,7 +74,7 @@ class ResultStatus(CoreState):
                 self.untested[model] = event
             case ModelSaved():
                 self.kept_model, self.unsaved_model = event, None
-                if self.set_aside and self.set_aside.cause != "replaced":
+                if self.set_aside and self.set_aside.cause not in _BESIDE_RESULT:
                     self.set_aside = None
             case ModelNotSaved():
                 self.kept_model, self.unsaved_model = None, event

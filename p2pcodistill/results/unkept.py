@@ -1,7 +1,8 @@
 """Saves trained weights that do not become the run's result, under a name that `load_weights` does not take for one.
 
 interrupted-model.safetensors   an exception or a stop has come first; only the newest stays, as restarts are automatic
-replaced-model.safetensors      `finish` has given an earlier result again; older ones move to `earlier-results/`
+replaced-model.safetensors      `finish` has replaced them by an earlier result, or by a global model that lacks their last
+                                changes; older files move to `earlier-results/`
 """
 
 from __future__ import annotations
@@ -58,11 +59,11 @@ class UnkeptWeights:
             path = spec.run_folder / INTERRUPTED_MODEL_FILE
             self._save(spec, WeightsSetAside(step, str(path), "stop"), self._replace)
 
-    def save_replaced(self, step: int) -> None:
-        """On every rank, before an earlier result takes their place."""
+    def save_replaced(self, step: int, cause: str = "replaced") -> None:
+        """On every rank, before an earlier result or the global model takes their place."""
         if (spec := self._spec) is not None:
             path = spec.run_folder / REPLACED_MODEL_FILE
-            self._save(spec, WeightsSetAside(step, str(path), "replaced"), self._add)
+            self._save(spec, WeightsSetAside(step, str(path), cause), self._add)
 
     def _save(self, spec: ResultSpec, told: WeightsSetAside, store: Callable[[Contents, Path], bool]) -> None:
         context, path = self._context, Path(told.path)

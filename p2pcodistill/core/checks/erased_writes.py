@@ -13,15 +13,15 @@ import collections
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-import torch
+import numpy as np
+from numpy.linalg import norm
 from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.distributed.devices import has_arrived
-from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.observer.sampling import HostCopy, Values, WeightSampler
 
-_NUM_RUNS, _RUN = 16, 32
-"""A sample has so many runs of so many neighbouring numbers."""
+_NUM_VALUES = 512
+"""The size of a weight's sample."""
 _MIN_NUMBERS = 8
 """With fewer, an update could undo a write by chance."""
 _MAX_PACE_RATIO, _MAX_KEPT_SHARE = 3.0, 0.05
@@ -61,36 +61,26 @@ class ErasedWritesCheck(Check):
 
 def _watches_of(parameters: Mapping[str, Tensor]) -> dict[str, _Watch]:
     """Of the first, a middle and the last of those that are trained."""
-    sizes = {
-        name: own.numel()
-        for name, weight in sorted(parameters.items())
-        if weight.requires_grad and _is_readable(own := to_local(weight).detach())
-    }
-    least = max(_MIN_NUMBERS, min(_NUM_RUNS * _RUN, max(sizes.values(), default=0)))
+    trained = {name: weight for name, weight in sorted(parameters.items()) if weight.requires_grad}
+    sizes = WeightSampler(trained, _NUM_VALUES).layout.sizes
+    least = max(_MIN_NUMBERS, max(sizes.values(), default=0))
     names = [name for name, size in sizes.items() if size >= least]
     chosen = [names[0], names[len(names) // 2], names[-1]] if names else []
     return {name: _Watch(parameters[name]) for name in chosen}
 
 
-class _Sample(NamedTuple):
-    """Runs of a weight on the host. Those of a GPU are there once their copy has `arrived`."""
-
-    runs: Tensor
-    arrived: torch.cuda.Event | None
-
-
 class _Step(NamedTuple):
     """A weight after an update, and after what the site has then written."""
 
-    updated: _Sample
-    written: _Sample
+    updated: HostCopy
+    written: HostCopy
 
 
 class _Watch:
     """Of one `weight`."""
 
     def __init__(self, weight: Tensor) -> None:
-        self.weight = weight
+        self._sampler = WeightSampler({"": weight}, _NUM_VALUES)
         self._steps: collections.deque[_Step] = collections.deque()
         self._num_survived = self._num_judged = self._num_erased = self._num_traces = 0
 
@@ -106,51 +96,37 @@ class _Watch:
         """Whether updates are now known to erase the writes."""
         steps = self._steps
         steps.append(_Step(sample := self._sample(), sample))
-        while len(steps) >= 3 and ((arrived := steps[2].updated.arrived) is None or has_arrived(arrived)):
-            self._num_erased += self._is_erased(steps.popleft(), steps[0], steps[1].updated.runs)
+        while len(steps) >= 3 and steps[2].updated.has_arrived():
+            copies = (*steps.popleft(), *steps[0], steps[1].updated)
+            self._num_erased += self._is_erased(*(values for each in copies for values in each.read()))
         return self._num_erased >= _MIN_ERASED + 2 * self._num_traces
 
-    def _is_erased(self, earlier: _Step, step: _Step, later: Tensor) -> bool:
+    @np.errstate(all="ignore")
+    def _is_erased(self, *samples: Values) -> bool:
         """A master copy goes on from where the weight was before the write, as if there had been none. So does a sound
-        script near its equilibrium if the site writes at every step, which is why the `earlier` step must have no write."""
-        updated, written = step.updated.runs, step.written.runs
-        if torch.equal(updated, written) or not torch.equal(earlier.updated.runs, earlier.written.runs):
+        script near its equilibrium if the site writes at every step, which is why the earlier step must have no write."""
+        if len(samples) < 5:  # the weight's storage was freed, as FSDP2 does
+            return False
+        earlier, earlier_written, updated, written, later = (each.astype(np.float64) for each in samples)
+        if np.array_equal(updated, written) or not np.array_equal(earlier, earlier_written):
             return False
         # Clipping and pruning also undo a write, wherever they hold a number at a bound or at zero.
         is_free = (later.min() < later) & (later < later.max()) & (later != 0)
-        here = updated.double()
         write, last_move, move = (
-            is_free * (written.double() - here),
-            is_free * (here - earlier.updated.runs.double()),
-            is_free * (later.double() - here),
+            is_free * (written - updated),
+            is_free * (updated - earlier),
+            is_free * (later - updated),
         )
-        if is_free.sum() < _MIN_NUMBERS or not write.norm() > last_move.norm():  # one update hides it
+        if is_free.sum() < _MIN_NUMBERS or not norm(write) > norm(last_move):  # one update hides it
             return False
         self._num_judged += 1
-        self._num_survived += bool(2 * (move - write).norm() < move.norm())
-        is_back = (
-            0 < 2 * move.norm() < (move - write).norm() and move.norm() <= _MAX_PACE_RATIO * last_move.norm()
-        )
-        kept_share = ((move - last_move) * write).sum() / write.square().sum()
+        self._num_survived += bool(2 * norm(move - write) < norm(move))
+        is_back = 0 < 2 * norm(move) < norm(move - write) and norm(move) <= _MAX_PACE_RATIO * norm(last_move)
+        kept_share = (move - last_move) @ write / (write @ write)
         self._num_traces += bool(kept_share > _MIN_TRACE_SHARE)
         return bool(is_back and abs(kept_share) < _MAX_KEPT_SHARE)
 
-    def _sample(self) -> _Sample:
-        own = to_local(self.weight).detach().contiguous()
-        size = own.numel()
-        num_runs = max(1, min(_NUM_RUNS, size // _RUN))
-        runs = torch.as_strided_copy(own, (num_runs, min(_RUN, size)), (size // num_runs, 1))
-        if not runs.is_cuda:
-            return _Sample(runs.cpu(), None)
-        on_host = runs.to("cpu", non_blocking=True)
-        return _Sample(on_host, torch.cuda.current_stream(runs.device).record_event())
-
-
-def _is_readable(tensor: Tensor) -> bool:
-    """Whether it has plain numbers, one after the other. FSDP2 frees the memory of tensors that it keeps."""
-    if type(tensor) is not Tensor or tensor.layout != torch.strided or not (tensor.is_cpu or tensor.is_cuda):
-        return False
-    has_memory = (
-        tensor.untyped_storage().nbytes() >= (tensor.storage_offset() + tensor.numel()) * tensor.itemsize
-    )
-    return tensor.is_floating_point() and tensor.is_contiguous() and has_memory
+    def _sample(self) -> HostCopy:
+        sample = self._sampler.take()
+        self._sampler.release()
+        return HostCopy(sample.parts)

@@ -80,7 +80,3 @@ def _stop_listening_in_child() -> None:
 
 
 os.register_at_fork(after_in_child=_stop_listening_in_child)
-
-
-def outlast_sigterm(worker_id: int = 0) -> None:
-    """A `worker_init_fn` that earlier manuals asked for. It has nothing left to do: see `loader_workers`."""

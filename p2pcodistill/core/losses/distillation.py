@@ -36,8 +36,6 @@ _PART_NUMBERS = (1 << 25, 1 << 18)
 """The number of logits processed at a time: on a GPU, more could fill its memory; on a CPU, these fit into its cache."""
 _GRADIENT_SCALE = 2.0**15
 """In float16, the gradient is kept this many times larger: most of it would be too small, even for a `GradScaler`."""
-_MIN_ONE_PASS_NUMBERS = 1 << 16
-"""From so many logits in bfloat16 on, the gradient takes one pass. Other runs repeat earlier releases to the bit."""
 
 
 def in_parts(logits_PC: Tensor, *others_P: Tensor) -> Iterable[tuple[Tensor, ...]]:
@@ -225,10 +223,8 @@ class _CrossEntropy(torch.autograd.Function):
                 "the distillation loss cannot be differentiated twice: leave it out of anything differentiated with "
                 "create_graph=True"
             )
-        # Not a scalar, which would be rounded to the precision of the logits. Another order would round differently, and
-        # runs would no longer repeat those of earlier releases to the bit.
-        temperature = ctx.rule.temperature
-        factor_11 = of_psi.view(1, 1) * temperature**2 / ctx.num_positions / (-ctx.scale * temperature)
+        # Not a scalar, which would be rounded to the precision of the logits.
+        factor_11 = of_psi.view(1, 1) * (-ctx.rule.temperature / ctx.scale) / ctx.num_positions
         result_C = of_psi.new_empty(ctx.shape, dtype=ctx.dtype)
         result_PC = result_C.flatten(0, -2)
         num_written = (_from_logits if ctx.is_fused else _from_gradient)(ctx, factor_11, result_PC)
@@ -238,12 +234,9 @@ class _CrossEntropy(torch.autograd.Function):
 
 def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: TeacherLogits, counts_P1: Tensor | None) -> Tensor:
     ctx.scale = _GRADIENT_SCALE if own_PC.dtype == torch.float16 else 1.0
-    in_one_pass = own_PC.dtype == torch.bfloat16 and own_PC.numel() >= _MIN_ONE_PASS_NUMBERS
     losses, pulls = [], []
     for part_PC, theirs, counting_P1 in _parts_of(own_PC, teachers, counts_P1):
-        loss, pull_PC = loss_and_negative_gradient(
-            part_PC, theirs, ctx.rule, counting_P1, in_one_pass=in_one_pass
-        )
+        loss, pull_PC = loss_and_negative_gradient(part_PC, theirs, ctx.rule, counting_P1)
         losses.append(loss)
         if ctx.needs_input_grad[0]:
             pulls.append((pull_PC if ctx.scale == 1 else pull_PC.mul_(ctx.scale)).to(own_PC.dtype))

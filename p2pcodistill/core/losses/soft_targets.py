@@ -43,16 +43,9 @@ class TeacherLogits(NamedTuple):
 
 
 def loss_and_negative_gradient(
-    own_PC: Tensor,
-    teachers: TeacherLogits,
-    rule: SoftTargetSpec,
-    counts_P1: Tensor | None,
-    *,
-    in_one_pass: bool,
+    own_PC: Tensor, teachers: TeacherLogits, rule: SoftTargetSpec, counts_P1: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    """Without tops: the sum of the losses at the positions that count, and minus its gradient at the scaled logits.
-
-    To get that `in_one_pass` moves less memory. It is as exact, but rounds differently."""
+    """Without tops: the sum of the losses at the positions that count, and minus its gradient at the scaled logits."""
     target_PC, entropy_P1 = _target(teachers, rule)
     if counts_P1 is not None:
         target_PC *= counts_P1  # loss and gradient are linear in it
@@ -62,9 +55,7 @@ def loss_and_negative_gradient(
     else:  # by position, because a small difference of two long sums would be imprecise
         entropy_P1 = entropy_P1 if counts_P1 is None else entropy_P1 * counts_P1
         loss = -_sum(target_PC * scores_PC).add_(entropy_P1).sum()
-    if in_one_pass:
-        return loss, torch._log_softmax_backward_data(target_PC, scores_PC, -1, torch.float32)
-    return loss, _pull(scores_PC.exp_(), _sum(target_PC), target_PC)
+    return loss, torch._log_softmax_backward_data(target_PC, scores_PC, -1, scores_PC.dtype)
 
 
 def losses_and_totals(

@@ -14,11 +14,11 @@ class UpdateCount:
 
     def __init__(self) -> None:
         self._steps: deque[int] = deque(maxlen=_NUM_KEPT)  # those with an update
-        self._step_of: dict[int, int] = {}  # by the hash of a recent sample: the steps that led to it
+        self._step_of: dict[int, int] = {}  # the step of each recent sample, by its hash
 
     def note_weights(self, values_S: Values, num_steps: int, *, first_step: int = 0) -> bool:
-        """The weights have changed to these, after so many steps. Returns whether they have been exactly the same before,
-        from `first_step` on, in which case the updates in between no longer count."""
+        """Record the sample of the weights after `num_steps` steps. Returns whether an identical one was recorded at or
+        after `first_step`. In that case, the updates in between were undone, and no longer count."""
         if (earlier := self._step_of.get(key := hash(values_S.tobytes()), -1)) >= first_step:
             self.forget_after(earlier)
             return True
@@ -28,14 +28,14 @@ class UpdateCount:
         return False
 
     def add(self, step: int) -> None:
-        """This step had an update."""
+        """Count an update in this step."""
         self._steps.append(step)
 
     def forget_after(self, step: int) -> None:
-        """The updates of later steps are no longer in the weights."""
+        """Stop counting the updates after `step`, because the weights no longer contain them."""
         while self._steps and self._steps[-1] > step:
             self._steps.pop()
 
     def after(self, step: int) -> int:
-        """The updates of later steps, of which it knows the last `_NUM_KEPT`."""
+        """The number of updates after `step`, up to `_NUM_KEPT`."""
         return sum(each > step for each in self._steps)

@@ -1,7 +1,7 @@
 """Decides, tensor by tensor, whether a script's direct write to the weights is a rollback: a return to weights that lack
 other sites' updates.
 
-The written values are compared with samples of earlier weights. Samples from before the site last merged those updates
+The written values are compared with samples of earlier weights. Samples from before the library last merged those updates
 into the model are *old*, and the later ones *current*. A write is *routine* if a similar one comes in almost every step.
 
     a write that                        is a rollback if it
@@ -26,13 +26,16 @@ from numpy.typing import NDArray
 from p2pcodistill.core.observer.sampling import Mask, SampleLayout, Values
 
 MIN_NUMBERS = 8
-"""With fewer, a write could end near an old sample by chance."""
-_CLEARLY_NEARER, _CONVERGED = 0.7, 1e-5
+"""With fewer changed values, a write could end near an old sample by chance."""
+_CLEARLY_NEARER = 0.7
+"""A rollback's distance to an old sample is at most this fraction of its distance to any current one."""
+_CONVERGED = 1e-5
+"""A relative change below this is the rounding noise of a converged solver."""
 _MAX_ROUTINE_STEPS, _MAX_ROUTINE_GROWTH = 2, 4.0
-"""A write is routine if the tensor had one of about its size within so many steps."""
+"""A write is routine if the tensor had one within this many steps, and the new one is at most this many times as large."""
 _MAX_UNDONE = 1.5
-"""If all sites keep some rows frozen by restoring them in every step, the site's write has moved these by one update at
-most. Up to this multiple of the last write, restoring them undoes no more."""
+"""Scripts keep rows frozen by restoring them in every step. If all sites do so, a merge moves these rows by at most one
+update. So restoring them is no rollback while it changes them by at most this multiple of the previous write."""
 _MAX_SAMPLES, _MAX_FINGERPRINTS = 512, 1 << 18
 
 
@@ -62,13 +65,13 @@ class WeightHistory:
         self._layout = layout
         self._salts_S = np.random.default_rng(0).integers(1 << 63, size=len(first_S), dtype=np.uint64) * 2 + 1
         self.samples: list[PastSample] = []
-        """In their order, with gaps that grow with their age."""
+        """In chronological order. Older samples are thinned out."""
         self._stack_PS: Values | None = None
-        self._last_update = first_S, first_S  # where it began and ended
-        self._received_S = first_S  # what the site has last written
+        self._last_update = first_S, first_S  # the values before and after it
+        self._received_S = first_S  # the values after the library's last write
         self._serial_of: dict[int, int] = {}  # by a tensor's fingerprint: the last sample that had it
-        self._is_repeating = False  # whether all samples since the site's last write have been there before
-        self._serial = self._first_current = self._last_own = -1
+        self._is_repeating = False  # whether all samples since that write repeat earlier ones
+        self._serial = self._first_current = self._last_by_script = -1
         self._written_at_T = np.full(len(layout.names), -np.inf)
         self._num_writes_T = np.zeros(len(layout.names), dtype=np.intp)  # since each tensor's last update
         self._write_sizes_T = np.zeros(len(layout.names))
@@ -78,17 +81,17 @@ class WeightHistory:
     def _last_S(self) -> Values:
         return self.samples[-1].values_S
 
-    def add(self, values_S: Values, num_steps: int, *, is_of_site: bool = False) -> None:
-        """The weights have changed to these. If that `is_of_site`, and not of the script, all earlier samples are old."""
+    def add(self, values_S: Values, num_steps: int, *, by_library: bool = False) -> None:
+        """Record new values of the weights. If they were written `by_library`, all earlier samples become old."""
         self._serial += 1
         self.samples.append(PastSample(self._serial, num_steps, values_S))
         self._stack_PS, fingerprints = None, self._fingerprints(values_S)
-        self._is_repeating = (is_of_site or self._is_repeating) and self._serial_of.keys() >= {*fingerprints}
+        self._is_repeating = (by_library or self._is_repeating) and self._serial_of.keys() >= {*fingerprints}
         self._serial_of.update(dict.fromkeys(fingerprints, self._serial))
-        if is_of_site:
+        if by_library:
             self._first_current, self._received_S = self._serial, values_S
         else:
-            self._last_own = self._serial
+            self._last_by_script = self._serial
         if len(self.samples) > _MAX_SAMPLES:
             self.samples = [
                 each
@@ -112,7 +115,7 @@ class WeightHistory:
             self._write_sizes_T[sizes_T != 0] = sizes_T[sizes_T != 0]
 
     def is_old(self, sample: PastSample) -> bool:
-        """Whether it lacks other sites' work."""
+        """Whether it is from before the library's last write, and so lacks other sites' updates."""
         return sample.serial < self._first_current
 
     def newly_written(self, values_S: Values, step: int) -> list[str]:
@@ -120,11 +123,13 @@ class WeightHistory:
         return [self._layout.names[at] for at in self._changed(values_S) if self._written_at_T[at] < step - 1]
 
     def nearest(self, values_S: Values) -> PastSample:
-        """The sample that is nearest to a write of these values, in the numbers that it changes."""
-        return self.samples[int(self._misses(values_S, differ(values_S, self._last_S).nonzero()[0]).argmin())]
+        """The sample that is nearest to these values, at the indices that they change."""
+        return self.samples[
+            int(self._distances(values_S, differ(values_S, self._last_S).nonzero()[0]).argmin())
+        ]
 
     def replaced(self, values_S: Values) -> bool:
-        """Whether a write of these values gives any tensor new ones, and does more than to prune or clamp it."""
+        """Whether writing these values changes any tensor by more than pruning or clamping."""
         return any(self._is_replaced(values_S, index) for index in self._changed(values_S))
 
     def rolled_back_in_update(self, values_S: Values) -> list[str]:
@@ -134,8 +139,8 @@ class WeightHistory:
         return [self._layout.names[index] for index in restored] if is_rollback else []
 
     def rolled_back_by_write(self, values_S: Values, step: int, *, is_load: bool) -> list[str]:
-        """The tensors that a write in this `step` rolls back. One that rolls any back also takes the others with it that it
-        has changed, since small ones cannot be judged.
+        """The tensors that a write in this `step` rolls back. If there is one, the other tensors that the write has
+        changed count too, since small tensors have too few values to be classified.
 
         If a tensor has had several writes and no update between them, these writes are its hand-written updates."""
         changed = self._changed(values_S)
@@ -152,7 +157,7 @@ class WeightHistory:
         )
         restored += self._restored_by_hand(values_S, [at for at in changed if is_by_hand_T[at]])
         is_rollback = any(self._is_replaced(values_S, index) for index in restored) or any(
-            self._leads_back(values_S, index, is_load=is_load) for index in unusual
+            self._moves_to_old_sample(values_S, index, is_load=is_load) for index in unusual
         )
         if not is_rollback:
             return []
@@ -160,9 +165,10 @@ class WeightHistory:
         return [self._layout.names[index] for index in sorted({*restored, *unusual})]
 
     def _restored_by_hand(self, values_S: Values, changed: list[int]) -> list[int]:
-        """A solver may find the site's optimum again right after the site's write, or converge to it in steps the size of
-        a rounding error. Full batches lead from the same weights to the same ones."""
-        first_current = min(self._first_current, self._last_own)
+        """Like `_restored`, but allows for hand-written updates that reach earlier values by themselves: a solver may
+        return to the local optimum right after a merge, or oscillate around it by rounding errors, and full-batch training
+        repeats its trajectory."""
+        first_current = min(self._first_current, self._last_by_script)
         if self._is_repeating or not (restored := self._restored(values_S, changed, first_current)):
             return []
         with np.errstate(all="ignore"):  # a constant gradient may lead through earlier values
@@ -188,37 +194,37 @@ class WeightHistory:
         found, serial_of = self._fingerprints(values_S), self._serial_of
         return [index for index in changed if serial_of.get(found[index], first_current) < first_current]
 
-    def _free(self, values_S: Values, index: int) -> tuple[Mask, int]:
-        """The numbers of a tensor that are neither pruned nor clamped, and how many of them have changed."""
+    def _unclamped(self, values_S: Values, index: int) -> tuple[Mask, int]:
+        """A mask of the tensor's values that are neither pruned nor clamped, and how many of these have changed."""
         place = self._layout.places[index]
         new, old = values_S[place], self._last_S[place]
-        have_met = (abs(new[:, None]) == abs(new)) & (abs(old[:, None]) != abs(old))
-        is_free = (new != 0) & ~(have_met & np.isfinite(old)).any(axis=1)
-        return is_free, int((is_free & differ(new, old)).sum())
+        share_bound = (abs(new[:, None]) == abs(new)) & (abs(old[:, None]) != abs(old))
+        is_unclamped = (new != 0) & ~(share_bound & np.isfinite(old)).any(axis=1)
+        return is_unclamped, int((is_unclamped & differ(new, old)).sum())
 
     def _is_replaced(self, values_S: Values, index: int) -> bool:
-        return self._free(values_S, index)[1] >= min(
+        return self._unclamped(values_S, index)[1] >= min(
             max(2, int(self._layout.sizes_T[index])), MIN_NUMBERS // 2
         )
 
-    def _leads_back(self, values_S: Values, index: int, *, is_load: bool) -> bool:
-        is_free, num_changed = self._free(values_S, index)
+    def _moves_to_old_sample(self, values_S: Values, index: int, *, is_load: bool) -> bool:
+        is_unclamped, num_changed = self._unclamped(values_S, index)
         if not (num_changed >= MIN_NUMBERS or (is_load and self._is_replaced(values_S, index))):
             return False
         place = self._layout.places[index]
-        if _is_rescaled(values_S[place][is_free], self._last_S[place][is_free]):
+        if _is_rescaled(values_S[place][is_unclamped], self._last_S[place][is_unclamped]):
             return False
-        misses_P = self._misses(values_S, place.start + is_free.nonzero()[0])
+        distances_P = self._distances(values_S, place.start + is_unclamped.nonzero()[0])
         first = bisect.bisect_left(self.samples, self._first_current, key=lambda each: each.serial)
-        current_miss = misses_P[first:].min()
-        if is_load:  # what is older than this launch has no sample
-            return bool(current_miss > 0 and misses_P.argmin() <= first)
-        return bool(misses_P[:first].min() < _CLEARLY_NEARER * current_miss)
+        current_distance = distances_P[first:].min()
+        if is_load:  # weights from before this launch have no sample
+            return bool(current_distance > 0 and distances_P.argmin() <= first)
+        return bool(distances_P[:first].min() < _CLEARLY_NEARER * current_distance)
 
     @np.errstate(all="ignore")
-    def _misses(self, values_S: Values, places: NDArray[np.intp]) -> Values:
-        """The distance of each sample from these values, at these places."""
+    def _distances(self, values_S: Values, places: NDArray[np.intp]) -> Values:
+        """The distance of each sample from these values, at the indices `places`."""
         if self._stack_PS is None:
             self._stack_PS = np.stack([each.values_S for each in self.samples])
-        misses_P: Values = np.linalg.norm(self._stack_PS[:, places] - values_S[places], axis=1)
-        return np.nan_to_num(misses_P, nan=np.inf)
+        distances_P: Values = np.linalg.norm(self._stack_PS[:, places] - values_S[places], axis=1)
+        return np.nan_to_num(distances_P, nan=np.inf)

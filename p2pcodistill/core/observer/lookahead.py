@@ -1,7 +1,7 @@
 """Detects the Lookahead optimizer (Zhang et al. 2019), whose slow weights lack the other sites' updates, and so undo a
 part of them.
 
-Every k steps, Lookahead moves the weights a fixed part of the way back to where they were k steps before. An update may
+Every k steps, Lookahead interpolates between the weights and their values k steps before. An ordinary update may
 point in that direction, too, so only an exact fit counts. In shape suffixes, P counts samples, and S their values.
 """
 
@@ -24,14 +24,14 @@ REFUSAL = (
 _MAX_PERIOD_STEPS = 32
 WATCHED_STEPS = 2 * _MAX_PERIOD_STEPS
 """Some implementations only copy their slow weights at the end of the first period."""
-_MIN_SHARE, _MAX_SHARE = 0.09, 0.91
+_MIN_FRACTION, _MAX_FRACTION = 0.09, 0.91
 _MAX_RESIDUAL, _MIN_UNEXPLAINED, _RANK_TOLERANCE = 1e-3, 0.1, 1e-3
 _MAX_NUMBERS = 128
 _SLOW_WEIGHTS = re.compile(r"slow|slow_(buff|param|weight)\w*|lookahead_\w*(slow|param)\w*")
 
 
 def has_slow_weights(optimizer: Optimizer) -> bool:
-    """By the names that the common implementations give them in the optimizer's state."""
+    """Whether the optimizer's state has slow weights, under a name that the common implementations use."""
     state = next(iter(getattr(optimizer, "state", {}).values()), None)
     return isinstance(state, dict) and any(_SLOW_WEIGHTS.fullmatch(str(key)) for key in state)
 
@@ -40,7 +40,7 @@ class LookaheadDetector:
     """Tests whether the change from the last of the given `samples` to new values is a Lookahead step."""
 
     def __init__(self) -> None:
-        self._slow_S: Values | None = None  # where the script's last interpolation has ended
+        self._slow_S: Values | None = None  # the result of the script's last interpolation
 
     def is_early_slow_step(
         self,
@@ -52,9 +52,9 @@ class LookaheadDetector:
         has_update: bool,
         gradient: tuple[slice, Values] | None,
     ) -> bool:
-        """Whether it is the first step of a Lookahead that has begun with the launch. If the change `has_update` in it,
-        and the `gradient` of one tensor is known with its place, it may include a step of SGD, with momentum and weight
-        decay."""
+        """Whether it is the first slow step of a Lookahead that started with this launch. If the change includes an update
+        (`has_update`), and one tensor's `gradient` is given with its slice of the sample, the fit allows for a step of SGD
+        with momentum and weight decay."""
         if num_steps > WATCHED_STEPS:
             return False
         slow = [
@@ -75,13 +75,20 @@ class LookaheadDetector:
     def interpolation(
         self, samples: Sequence[PastSample], values_S: Values, rounding: float
     ) -> tuple[PastSample | None, bool]:
-        """For a write: the sample towards which it interpolates, if any, and whether the last such write has ended there.
-        A single one may be a partial rollback, but such a chain is Lookahead."""
+        """For a write: the sample towards which it interpolates, if any, and whether that sample is the result of the
+        previous interpolation. A single interpolation may be a partial rollback, but such a chain is Lookahead."""
         slow = [*samples[:-1]] + ([] if self._slow_S is None else [PastSample(-1, 0, self._slow_S)])
         if (found := _interpolated(samples, slow, values_S, rounding, needs_rank=False)) is None:
             return None, False
         before_S, self._slow_S = self._slow_S, values_S
         return found, before_S is found.values_S
+
+
+def interpolates_to(
+    goal: PastSample, samples: Sequence[PastSample], values_S: Values, rounding: float
+) -> bool:
+    """Whether these values lie between the last of the `samples` and `goal`."""
+    return _interpolated(samples, [goal], values_S, rounding, needs_rank=False) is not None
 
 
 def _interpolated(
@@ -92,7 +99,7 @@ def _interpolated(
     *,
     needs_rank: bool,
 ) -> PastSample | None:
-    """On a straight path, any earlier point would fit, so the last change must not explain this one."""
+    """On a straight trajectory, any earlier sample would fit, so the previous change is projected out first."""
     if len(samples) < 2:
         return None
     last_S = samples[-1].values_S
@@ -114,8 +121,9 @@ def _find_fit(
     *,
     needs_rank: bool,
 ) -> PastSample | None:
-    """One of the `slow` samples such that at these `places`, the change is a share of the way to it, plus multiples of
-    `others` that do not explain the change by themselves. If the path so far spans too few directions, any update fits."""
+    """A least-squares fit at the indices `places`: the `slow` sample for which the change is a fraction of the difference
+    to that sample, plus a linear combination of `others`. These must not explain the change by themselves. With
+    `needs_rank`, a trajectory of low rank gives no result, because any update would fit it."""
     if len(places) < MIN_NUMBERS or not slow:
         return None
     points = np.stack([values_S[places], *(each.values_S[places] for each in slow)]).astype(np.float64)
@@ -123,13 +131,16 @@ def _find_fit(
     columns = np.stack([each[places] for each in others]).T.astype(np.float64)
     if not np.isfinite(columns).all():
         return None
-    rests = moves - columns @ np.linalg.lstsq(columns, moves)[0]
-    change, backs = rests[:, :1], rests[:, 1:]
-    shares_P = (change * backs).sum(axis=0) / np.square(backs).sum(axis=0)
-    residuals_P, unexplained = np.linalg.norm(change - shares_P * backs, axis=0), np.linalg.norm(change)
+    projected = moves - columns @ np.linalg.lstsq(columns, moves)[0]
+    change, to_slow = projected[:, :1], projected[:, 1:]
+    fractions_P = (change * to_slow).sum(axis=0) / np.square(to_slow).sum(axis=0)
+    residuals_P, unexplained = np.linalg.norm(change - fractions_P * to_slow, axis=0), np.linalg.norm(change)
     tolerance = min(_MAX_RESIDUAL * unexplained + rounding * np.linalg.norm(points[0]), 0.1 * unexplained)
     fits_P = (
-        (shares_P > _MIN_SHARE) & (shares_P < _MAX_SHARE) & (residuals_P < tolerance) & points[1:].any(axis=1)
+        (fractions_P > _MIN_FRACTION)
+        & (fractions_P < _MAX_FRACTION)
+        & (residuals_P < tolerance)
+        & points[1:].any(axis=1)
     )
     if not (fits_P.any() and unexplained > _MIN_UNEXPLAINED * np.linalg.norm(moves[:, 0])):
         return None

@@ -8,13 +8,15 @@ Rank 0 samples every weight tensor where an update begins, and where it ends:
     with an optimizer   its step, or its closure's gradient   the end of its step
     written by hand     the first gradient, or `loss`         the codistiller's `step`
 
-Whatever changes in between is an update, however large it is. All other changes are *writes*. The library makes its own,
-such as an averaging step, within the context `writing`. `history` decides which of the script's writes are *rollbacks*,
-which restore earlier weights that lack other sites' updates.
+Any change in between is an update, however large it is. All other changes are *writes*. The library makes its own, such
+as an averaging step, inside the context `writing`. `history` decides which of the script's writes are *rollbacks*, which
+restore earlier weights that lack other sites' updates.
 
-An update has happened if an optimizer has made a step that its `GradScaler` has not skipped. In a loop without one, it
-has happened if the weights have changed. Samples on a GPU are copied to the host every few steps, and classified once
-they have arrived. So an ordinary step never synchronises.
+A step counts as an update if an optimizer had gradients, and its `GradScaler` did not skip it. If no optimizer was called,
+as in a hand-written loop or the replay of a CUDA graph, it counts if the weights have changed. Samples on a GPU are copied
+to the host every few steps, and classified once they have arrived. So an ordinary step never synchronises.
+
+The *trailing* updates are those since the last `step`. They only matter if the script calls `finish` next.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from p2pcodistill.core.distributed.devices import is_capturing
-from p2pcodistill.core.distributed.shards import is_sharded
+from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.models.hooks import add_load_pre_hook
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.updates import checksums
@@ -44,17 +46,19 @@ from p2pcodistill.core.observer.timeline import Observation, Timeline, WeightCha
 from p2pcodistill.errors import ConfigError
 
 _TRANSFER_STEPS = 8
-"""A copy to the host may have to queue behind a snapshot's, and training behind that copy."""
+"""The steps between two copies to the host. Such a copy may queue behind that of a snapshot, and then delays training."""
 _MAX_SKIPPED_STEPS = 24
-"""A `GradScaler` skips fewer in a row. After so many steps without its optimizer, a loop counts as written by hand, as
-does one that replays a CUDA graph."""
+"""After this many steps without a call of its optimizer, a loop counts as hand-written. A `GradScaler` skips fewer."""
 _CHECKED_STEPS = 8
+"""A hand-written loop gets a checksum of all weights in its first steps, to test whether the samples detect its updates."""
 _MAX_OPTIMIZERS = 4
-"""So many are sampled in a step. A script may have one for each weight."""
+"""At most this many optimizers are sampled in one update. A script may have one for each weight."""
+_MAX_TRAILING_SAMPLES = 9
+"""Enough to show the four updates that a checkpoint needs, even if some in between were skipped."""
 
 
-class _Sampled(NamedTuple):
-    """An `Observation` whose numbers are still on their device."""
+class _PendingSample(NamedTuple):
+    """An `Observation` whose values are still on their device."""
 
     cause: WeightChangeCause
     num_steps: int
@@ -72,22 +76,22 @@ class _Sampled(NamedTuple):
 
 
 class _StepEnded(NamedTuple):
-    """The end of a `step`. It `is_certain` to have had an update if an optimizer has made one that cannot have been
-    skipped. A fused optimizer skips an update on the device if its flag in `overflows` is set. The `checksum` covers all
-    weights."""
+    """The end of a `step`. It `is_certain` to have had an update if the host already knows of one. Otherwise, each of the
+    `skip_flags` shows on the device whether an optimizer's step was skipped. The `checksum` covers all weights."""
 
     step: int
     is_by_hand: bool
+    has_optimizer_call: bool
     is_certain: bool
-    overflows: list[Tensor]
+    skip_flags: list[Tensor]
     checksum: list[Tensor]
 
     def tensors(self) -> list[Tensor]:
-        return [*self.overflows, *self.checksum]
+        return [*self.skip_flags, *self.checksum]
 
 
-class _Written(NamedTuple):
-    """The site has written to the weights, which now have this `checksum`."""
+class _LibraryWrite(NamedTuple):
+    """The library has written to the weights, which now have this `checksum`."""
 
     checksum: list[Tensor]
 
@@ -95,26 +99,29 @@ class _Written(NamedTuple):
         return self.checksum
 
 
-type _Entry = _Sampled | _StepEnded | _Written
+type _Entry = _PendingSample | _StepEnded | _LibraryWrite
 
 
-class _Step:
-    """What has been seen since the last `step`."""
+class _StepState:
+    """What has happened since the last `step`."""
 
     def __init__(self) -> None:
-        self.depth = self.num_optimizers = (
-            0  # the optimizers' steps that are under way, and all outermost ones
-        )
-        self.has_begun = self.is_certain = self.awaits_closure = False
-        self.overflows: list[Tensor] = []
+        self.depth = 0  # of nested optimizer steps, as in a wrapper
+        self.num_optimizers = 0  # the outermost ones
+        self.has_begun = self.is_certain = self.awaits_closure = self.has_backward = False
+        self.skip_flags: list[Tensor] = []
         self.gradient: Tensor | None = None
+        self.stepped: set[int] = set()
+        """The optimizers of the current update, each by the id of its first weight. A repetition begins the next update."""
+        self.num_updates = 0
+        self.boundaries: deque[WeightSample] = deque(maxlen=_MAX_TRAILING_SAMPLES)
+        """Samples from before the first update, and after each. The last update may still lack its sample."""
 
 
 class UpdateObserver:
-    """Watches `part`, the exchanged tensors of a model. Unless this rank `observes` and has a `part`, it only counts
-    steps.
+    """Observes `part`, the exchanged tensors of a model. Only a rank that `observes` takes samples.
 
-    Unless it `judges_writes`, it only counts updates. A checkpoint needs `min_updates` of them.
+    Unless it `detects_rollbacks`, it only counts updates. A checkpoint needs `min_updates` of them.
     """
 
     def __init__(
@@ -122,61 +129,68 @@ class UpdateObserver:
         part: ModelPart | None = None,
         *,
         observes: bool = False,
-        judges_writes: bool = False,
+        detects_rollbacks: bool = False,
         min_updates: int = 1,
     ) -> None:
-        self._part, self._judges_writes, self._min_updates = part, judges_writes, min_updates
-        self._timeline, self._lock = Timeline(judges_writes=judges_writes), threading.Lock()
-        self._num_steps, self._step = 0, _Step()
+        self._part, self._detects_rollbacks, self._min_updates = part, detects_rollbacks, min_updates
+        self._timeline, self._lock = Timeline(detects_rollbacks=detects_rollbacks), threading.Lock()
+        self._num_steps, self._step = 0, _StepState()
         self._queued: list[_Entry] = []
-        self._sent: deque[tuple[list[_Entry], HostCopy]] = deque()
-        self._holds_weights: weakref.WeakKeyDictionary[Optimizer, tuple[int, bool]] = (
+        self._in_transfer: deque[tuple[list[_Entry], HostCopy]] = deque()
+        self._first_weights: weakref.WeakKeyDictionary[Optimizer, tuple[int, int | None]] = (
             weakref.WeakKeyDictionary()
         )
+        self._weight_ids: set[int] = set()
         self._had_gradient = self._has_counted_by_hand = False
         self._num_skipped = _MAX_SKIPPED_STEPS  # the last steps in a row that had no optimizer
         self._num_samples = 0
         self._has_loaded = False
-        self._has_missed = False  # whether a step by hand has left the sample as it was
+        self._needs_checksums = False  # whether the samples may have missed a hand-written update
         self._checksum: bytes | None = None
-        self._witness = ""  # the weight whose gradient is watched
+        self._hooked_name = ""  # the weight whose gradient is watched
         self._gradient_hook: RemovableHandle | None = None
         self._load_hook: RemovableHandle | None = None
         self._sampler = WeightSampler({}) if observes and part is not None else None
         self.before_load: Callable[[], None] = lambda: None
-        """Called on every rank before the script loads a state into the model, if writes are judged."""
+        """Called on every rank before `load_state_dict` of the model, if rollbacks are detected."""
+        self.after_optimizer: Callable[[bool], None] = lambda _: None
+        """Likewise after an optimizer's step. The argument is whether it is not the first update since the last `step`."""
+        self.had_several_updates = False
+        """Whether the last `step` followed more than one update."""
         self._find_weights()
         self._sample(WeightChangeCause.WRITE)
-        self.rest()
-        if self._sampler is not None:
+        self.release()
+        if self._sampler is not None or detects_rollbacks:
             step_listeners().add(self)
-        if judges_writes and part is not None:
+        if detects_rollbacks and part is not None:
             self._watch_loads(part.module)
 
     @property
     def _has_optimizer(self) -> bool:
         return self._num_skipped < _MAX_SKIPPED_STEPS
 
-    def rest(self) -> None:
+    def release(self) -> None:
         """Drop all references to the weights' memory while no update follows, since the script may move or cast them."""
         if self._sampler is not None:
             self._sampler.release()
 
     def close(self) -> None:
-        """Leave the model as it was. Safe to call twice."""
+        """Remove all hooks from the model. Safe to call twice."""
         step_listeners().discard(self)
         for hook in (self._gradient_hook, self._load_hook):
             if hook is not None:
                 hook.remove()
         self._sampler = self._part = None
 
-    # --- what it is told -------------------------------------------------------------------------------------------------
+    # --- notifications ---------------------------------------------------------------------------------------------------
 
     def before_backward(self) -> None:
         """Note that the script is computing a training loss. If no optimizer or gradient has been seen, the update begins
         here."""
-        if not (self._has_optimizer or self._had_gradient or is_capturing()):
-            self._begin_update()
+        if not is_capturing():
+            self._step.has_backward = True
+            if not (self._has_optimizer or self._had_gradient):
+                self._begin_update()
 
     def after_step(self) -> None:
         """On every rank, at the start of the codistiller's `step`.
@@ -195,47 +209,54 @@ class UpdateObserver:
             )
         elif not step.num_optimizers:
             self._sample_writes(ends_update=True)
-        elif step.num_optimizers > _MAX_OPTIMIZERS or not self._judges_writes:
+        elif step.num_optimizers > _MAX_OPTIMIZERS or not self._detects_rollbacks:
             self._sample(WeightChangeCause.OPTIMIZER, ends_update=True)
         self._num_steps += 1
-        self._step, self._num_skipped = _Step(), 0 if step.num_optimizers else self._num_skipped + 1
+        self.had_several_updates = step.num_updates > 1
+        self._step, self._num_skipped = _StepState(), 0 if step.num_optimizers else self._num_skipped + 1
         if (sampler := self._sampler) is None:
             return
         is_certain = step.is_certain or (is_by_hand and not sampler.weights)
         checksum = self._take_checksum() if is_by_hand else []
-        self._queued.append(_StepEnded(self._num_steps, is_by_hand, is_certain, step.overflows, checksum))
-        is_early = self._judges_writes and self._num_steps <= lookahead.WATCHED_STEPS
+        self._queued.append(
+            _StepEnded(
+                self._num_steps, is_by_hand, step.num_optimizers > 0, is_certain, step.skip_flags, checksum
+            )
+        )
+        is_early = self._detects_rollbacks and self._num_steps <= lookahead.WATCHED_STEPS
         if is_early or self._num_steps % _TRANSFER_STEPS == 0 or sampler.is_on_host:
-            self._send()
-        self._judge_arrived()
+            self._start_transfer()
+        self._process_arrived()
         if self._timeline.has_lookahead:
             raise ConfigError(lookahead.REFUSAL)
 
     @contextlib.contextmanager
     def writing(self, cause: WeightChangeCause = WeightChangeCause.SITE) -> Iterator[None]:
-        """Within this context, it is not the script that changes the weights."""
+        """Changes of the weights inside this context are the library's, and not the script's."""
         self._sample_writes()
         yield
         self._sample(cause)
+        if cause is WeightChangeCause.REPLACEMENT:
+            self._step = _StepState()
         if self._sampler is not None:
-            self._queued.append(_Written([] if self._has_optimizer else self._take_checksum()))
+            self._queued.append(_LibraryWrite([] if self._has_optimizer else self._take_checksum()))
 
     def restart_count(self, num_updates: int = 0) -> None:
         """Reset the count of unsent updates to `num_updates`. The weights of a training checkpoint may contain some."""
-        self._judge_all()
+        self._process_all()
         self._timeline.count.forget_after(0)
         for _ in range(num_updates):
             self._timeline.count.add(self._num_steps + 1)
 
-    # --- what it is asked, at rank 0 -------------------------------------------------------------------------------------
+    # --- queries, at rank 0 ----------------------------------------------------------------------------------------------
 
     def has_too_few_updates(self, num_steps: int) -> bool:
-        """Whether the last `num_steps` steps had some updates, but too few to be sent. This only waits for a GPU if the host
-        does not know of enough."""
-        self._judge_arrived()
+        """Whether the last `num_steps` steps had some updates, but too few to be sent. This only synchronises with a GPU if
+        fewer than `min_updates` are already certain."""
+        self._process_arrived()
         first = self._num_steps - num_steps
         with self._lock:
-            unread = itertools.chain(*(entries for entries, _ in self._sent), self._queued)
+            unread = itertools.chain(*(entries for entries, _ in self._in_transfer), self._queued)
             num_known = self._timeline.count.after(first) + sum(
                 isinstance(each, _StepEnded) and each.is_certain and each.step > first for each in unread
             )
@@ -243,25 +264,43 @@ class UpdateObserver:
 
     def num_updates(self, num_steps: int) -> int:
         """The updates of the last `num_steps` steps, up to `min_updates`. This waits for a GPU."""
-        self._judge_all()
+        self._process_all()
         return min(self._min_updates, self._timeline.count.after(self._num_steps - num_steps))
 
-    def look(self, *, is_final: bool = False) -> None:
+    def end_trailing_updates(self) -> int:
+        """At the end of training: record the updates since the last `step` as training, and return their number. It is
+        only exact up to `min_updates`. This waits for a GPU."""
+        step, self._step = self._step, _StepState()
+        if not step.boundaries:
+            return 0
+        samples, is_by_hand = [*step.boundaries], not step.num_optimizers
+        cause = WeightChangeCause.HAND if is_by_hand else WeightChangeCause.OPTIMIZER
+        if step.num_updates > 1 or step.num_optimizers > _MAX_OPTIMIZERS:  # the timeline may lack this sample
+            self._num_samples += 1
+            self._queued.append(_PendingSample(cause, self._num_steps + 1, samples[-1]))
+        # Without a sample at the end of the last update, any change since then is attributed to it.
+        is_open = is_by_hand or len(step.stepped) > _MAX_OPTIMIZERS
+        if is_open and not (self._has_loaded or self.would_roll_back()):
+            samples[len(samples) - (not is_by_hand) :] = filter(None, [self._sample(cause, ends_update=True)])
+        values = (each.to_host().tobytes() for each in samples)
+        return sum(first != second for first, second in itertools.pairwise(values))
+
+    def before_sending(self, *, is_final: bool = False) -> None:
         """Sample what the script has written since its last update, because the weights are about to be sent. With
         `is_final`, no training follows, so any write is classified like a `load_state_dict`."""
-        if self._judges_writes:
+        if self._detects_rollbacks:
             self._has_loaded |= is_final
             self._sample_writes()
-            self._send()
+            self._start_transfer()
 
     def rollbacks(self, *, waits: bool) -> list[str]:
         """The tensors that are rolled back. Unless it `waits` for a GPU, the last few steps may be missing."""
-        self._judge_all() if waits else self._judge_arrived()
+        self._process_all() if waits else self._process_arrived()
         return [*self._timeline.rollbacks]
 
     def num_undone_steps(self) -> int | None:
         """The number of steps that the furthest known rollback has undone, or None if there is no rollback."""
-        self._judge_arrived()
+        self._process_arrived()
         return max(
             (self._num_steps - each.num_steps for each in self._timeline.rollbacks.values()), default=None
         )
@@ -273,80 +312,132 @@ class UpdateObserver:
                 self._timeline.rollbacks.pop(name, None)
 
     def rollback_check(self) -> Callable[[], bool]:
-        """After `look`: a function for any thread, which waits for a GPU, and says whether any tensor is rolled back now."""
-        copies, num_samples = [copy for _, copy in self._sent], self._num_samples
+        """After `before_sending`: a function for any thread that waits for a GPU, and returns whether there is a rollback."""
+        copies, num_samples = [copy for _, copy in self._in_transfer], self._num_samples
 
         def is_rolled_back() -> bool:
             for copy in copies:
                 copy.wait()
-            self._judge_arrived()
+            self._process_arrived()
             with self._lock:
                 return any(each.number <= num_samples for each in self._timeline.rollbacks.values())
 
         return is_rolled_back
 
-    def is_overwritten(self) -> bool:
+    def is_overwritten(self, *, allows_rounding: bool = False) -> bool:
         """Whether the script has put other weights into the model since the last update. This waits for a GPU."""
-        return (seen := self._peek()) is not None and self._timeline.would_replace(seen)
+        seen = self._observe_now()
+        return seen is not None and self._timeline.would_replace(seen, allows_rounding=allows_rounding)
 
     def would_roll_back(self) -> bool:
         """Whether the model's present weights would count as a rollback, unless the script restores the trained ones.
         This waits for a GPU."""
-        return (seen := self._peek()) is not None and self._timeline.would_roll_back(seen)
+        return (seen := self._observe_now()) is not None and self._timeline.would_roll_back(seen)
 
     def has_trained(self) -> bool:
         """Whether any update is known to have changed the weights. This waits for a GPU."""
-        self._judge_all()
+        self._process_all()
         return self._timeline.has_changed
 
     # --- hooks -----------------------------------------------------------------------------------------------------------
 
     def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
         """See `StepListener`."""
-        if not self._is_own(optimizer):
+        if (first_weight := self._first_weight(optimizer)) is None:
             return
         step = self._step
-        step.depth += -1 if is_done else 1
-        step.num_optimizers += step.depth == 1 and not is_done
-        is_sampled = self._judges_writes and step.num_optimizers <= _MAX_OPTIMIZERS
         if is_done:
-            if is_sampled:
-                self._sample(WeightChangeCause.OPTIMIZER, ends_update=True)
-                if self._num_steps < lookahead.WATCHED_STEPS and lookahead.has_slow_weights(optimizer):
-                    self._timeline.has_lookahead = True
-            step.awaits_closure = False
+            step.depth -= 1
+            if has_closure:  # which has computed the gradients
+                self._count_optimizer_step(optimizer)
+            self._end_optimizer_step(optimizer)
             return
-        if step.depth == 1 and is_sampled:
-            self._sample_writes()
-            step.awaits_closure = has_closure
+        step.depth += 1
+        if step.depth == 1:
+            self._begin_optimizer_step(first_weight, has_closure=has_closure)
+        self._timeline.has_custom_optimizer |= not type(optimizer).__module__.startswith("torch.optim")
+        if not has_closure:  # some optimizers clear the gradients in their step
+            self._count_optimizer_step(optimizer)
+
+    def _begin_optimizer_step(self, first_weight: int, *, has_closure: bool) -> None:
+        step = self._step
+        step.num_optimizers += 1
         step.has_begun = True
-        self._timeline.has_own_optimizer |= not type(optimizer).__module__.startswith("torch.optim")
-        if not any(
-            isinstance(rate := group.get("lr"), Tensor) or rate != 0 for group in optimizer.param_groups
-        ):
+        if step.num_optimizers == 1:  # earlier gradients were no hand-written updates
+            step.boundaries.clear()
+            step.num_updates = 0
+        if self._detects_rollbacks and step.num_optimizers <= _MAX_OPTIMIZERS:
+            sample, step.awaits_closure = self._sample_writes(), has_closure
+            if step.num_optimizers == 1 and sample is not None:
+                step.boundaries.append(sample)
+        if first_weight in step.stepped or not step.stepped:
+            step.stepped.clear()
+            step.num_updates += 1
+            step.boundaries.extend([*step.boundaries][-1:])  # a placeholder for the end of this update
+        step.stepped.add(first_weight)
+
+    def _end_optimizer_step(self, optimizer: Optimizer) -> None:
+        step, sample = self._step, None
+        step.awaits_closure = False
+        step.has_backward &= step.depth > 0
+        if not self._detects_rollbacks or len(step.stepped) > _MAX_OPTIMIZERS:
+            return
+        if step.num_optimizers <= _MAX_OPTIMIZERS:
+            sample = self._sample(WeightChangeCause.OPTIMIZER, ends_update=True)
+            if sample and self._num_steps < lookahead.WATCHED_STEPS and lookahead.has_slow_weights(optimizer):
+                self._timeline.has_lookahead = True
+        if step.boundaries and (sample := sample or self._take()) is not None:
+            step.boundaries[-1] = sample
+        self.after_optimizer(step.num_updates > 1)
+
+    def _count_optimizer_step(self, optimizer: Optimizer) -> None:
+        """A step is no update if it has no learning rate, no gradient other than zeros, or an overflow."""
+        step, groups = self._step, optimizer.param_groups
+        if self._sampler is None or step.is_certain:
+            return
+        if not any(isinstance(rate := group.get("lr"), Tensor) or rate != 0 for group in groups):
+            return
+        weights = (weight for group in groups for weight in reversed(group["params"]))
+        gradients = (to_local(gradient) for weight in weights if (gradient := weight.grad) is not None)
+        if (first := next(gradients, None)) is None:
             return
         if isinstance(overflow := getattr(optimizer, "found_inf", None), Tensor):
-            step.overflows.append(overflow.reshape(1).to(torch.float32, copy=True))
-        elif step.depth == 1:
+            step.skip_flags.append(overflow.reshape(1).to(torch.float32, copy=True))
+            return
+        if step.depth > 1:
+            return
+        gradients = itertools.chain([first], gradients)
+        if first.is_cpu:
+            step.is_certain = any(not _is_dense(each) or each.any() for each in gradients)
+        elif step.has_backward:
+            step.is_certain = True
+        elif dense := [each for each in gradients if _is_dense(each) and each.device == first.device]:
+            # No backward pass was seen, so these may be the zeros of `zero_grad(set_to_none=False)`.
+            norms = torch.stack([each.float() for each in torch._foreach_norm(dense, 1)])
+            step.skip_flags.append((norms.sum() == 0).reshape(1).float())
+        else:
             step.is_certain = True
 
-    def _is_own(self, optimizer: Optimizer) -> bool:
+    def _first_weight(self, optimizer: Optimizer) -> int | None:
+        """The id of the first observed weight that it updates. None for the optimizer of another model."""
         groups = optimizer.param_groups
-        num_groups, is_own = self._holds_weights.get(optimizer, (-1, False))
-        if num_groups != len(groups) and self._sampler is not None:
-            own = {*map(id, self._sampler.weights.values())}
-            is_own = any(id(weight) in own for group in groups for weight in group["params"])
-            self._holds_weights[optimizer] = len(groups), is_own
-        return is_own
+        num_groups, first = self._first_weights.get(optimizer, (-1, None))
+        if num_groups != len(groups):
+            ids = (id(weight) for group in groups for weight in group["params"])
+            first = next(filter(self._weight_ids.__contains__, ids), None)
+            self._first_weights[optimizer] = len(groups), first
+        return first
 
     def _on_gradient(self, name: str, gradient: Tensor | None) -> None:
         step, self._had_gradient = self._step, True
+        step.has_backward = True
         if step.awaits_closure:
             step.awaits_closure = False
             self._sample_writes()
-        elif not self._has_optimizer:
-            self._begin_update()
-        is_wanted = self._timeline.has_own_optimizer or not self._has_optimizer
+        elif not (self._has_optimizer or step.num_optimizers):
+            step.num_updates += 1
+            step.boundaries.extend(filter(None, [self._begin_update() or self._take()]))
+        is_wanted = self._timeline.has_custom_optimizer or not self._has_optimizer
         if is_wanted and self._num_steps < lookahead.WATCHED_STEPS and gradient is not None and self._sampler:
             numbers = self._sampler.take_like(name, gradient)
             step.gradient = numbers if step.gradient is None or numbers is None else step.gradient + numbers
@@ -365,14 +456,15 @@ class UpdateObserver:
         weights = {
             name: each for name, each in part.parameters().items() if part.names is None or name in part.names
         }
+        if (ids := {*map(id, weights.values())}) != self._weight_ids:
+            self._weight_ids = ids
+            self._first_weights.clear()
         if (sampler := self._sampler) is None:
             return
         known = [*map(id, sampler.weights.values())]
         sampler.watch(weights)
-        if known != [*map(id, sampler.weights.values())]:
-            self._holds_weights.clear()
-            if self._judges_writes:
-                self._watch_gradient(sampler)
+        if known != [*map(id, sampler.weights.values())] and self._detects_rollbacks:
+            self._watch_gradient(sampler)
 
     def _watch_loads(self, module: torch.nn.Module) -> None:
         observer = weakref.ref(self)
@@ -391,7 +483,7 @@ class UpdateObserver:
         trained = [name for name, each in sampler.weights.items() if each.requires_grad]
         if not trained:
             return
-        name = self._witness = max(reversed(trained), key=sampler.layout.sizes.__getitem__)
+        name = self._hooked_name = max(reversed(trained), key=sampler.layout.sizes.__getitem__)
         weight, observer = sampler.weights[name], weakref.ref(self)
         is_shard = is_sharded(weight)
 
@@ -402,13 +494,14 @@ class UpdateObserver:
         register = weight.register_post_accumulate_grad_hook if is_shard else weight.register_hook
         self._gradient_hook = register(unserializable_hook(hook))  # type: ignore[no-untyped-call]
 
-    def _begin_update(self) -> None:
-        if not self._step.has_begun and self._judges_writes:
-            self._step.has_begun = True
-            self._sample_writes()
+    def _begin_update(self) -> WeightSample | None:
+        if self._step.has_begun or not self._detects_rollbacks:
+            return None
+        self._step.has_begun = True
+        return self._sample_writes()
 
-    def _sample_writes(self, *, ends_update: bool = False) -> None:
-        self._sample(
+    def _sample_writes(self, *, ends_update: bool = False) -> WeightSample | None:
+        return self._sample(
             WeightChangeCause.LOAD if self._has_loaded else WeightChangeCause.WRITE, ends_update=ends_update
         )
 
@@ -419,71 +512,75 @@ class UpdateObserver:
             self._find_weights()  # loading may have assigned new parameters
         return self._sampler.take()
 
-    def _sample(self, cause: WeightChangeCause, *, ends_update: bool = False) -> None:
+    def _sample(self, cause: WeightChangeCause, *, ends_update: bool = False) -> WeightSample | None:
         step = self._step
         if (sample := self._take()) is None:
-            return
+            return None
         self._has_loaded, gradient = False, None
         self._num_samples += 1
-        if ends_update and step.gradient is not None and self._witness in sample.layout.sizes:
-            gradient = sample.layout.places[sample.layout.names.index(self._witness)], step.gradient
-        self._queued.append(_Sampled(cause, self._num_steps + ends_update, sample, gradient))
+        if ends_update and step.gradient is not None and self._hooked_name in sample.layout.sizes:
+            gradient = sample.layout.places[sample.layout.names.index(self._hooked_name)], step.gradient
+        self._queued.append(_PendingSample(cause, self._num_steps + ends_update, sample, gradient))
+        return sample
 
     def _take_checksum(self) -> list[Tensor]:
         """A checksum of all weights. After the first steps, it is only taken if the samples have ever missed an update."""
-        is_needed = self._has_missed or self._num_steps <= _CHECKED_STEPS
+        is_needed = self._needs_checksums or self._num_steps <= _CHECKED_STEPS
         if not is_needed or self._sampler is None or not self._sampler.weights:
             return []
         return [checksums(self._sampler.shards())[1].sum().reshape(1).view(torch.float32)]
 
-    def _peek(self) -> Observation | None:
+    def _observe_now(self) -> Observation | None:
         if (sample := self._take()) is None:
             return None
-        copy = HostCopy(sample.parts)
-        self._judge_all()
-        copy.wait()
+        self._process_all()
         cause = WeightChangeCause.LOAD if self._has_loaded else WeightChangeCause.WRITE
-        return _Sampled(cause, self._num_steps, sample).read(iter(copy.read()))
+        return Observation(cause, self._num_steps, sample.layout, sample.to_host(), sample.rounding)
 
-    def _send(self) -> None:
+    def _start_transfer(self) -> None:
         if entries := self._queued:
             copy = HostCopy([tensor for each in entries for tensor in each.tensors()])
             with self._lock:
                 self._queued = []
-                self._sent.append((entries, copy))
+                self._in_transfer.append((entries, copy))
 
-    def _judge_all(self) -> None:
-        self._send()
-        for _, copy in [*self._sent]:
+    def _process_all(self) -> None:
+        self._start_transfer()
+        for _, copy in [*self._in_transfer]:
             copy.wait()
-        self._judge_arrived()
+        self._process_arrived()
 
-    def _judge_arrived(self) -> None:
+    def _process_arrived(self) -> None:
         with self._lock:
-            while self._sent and self._sent[0][1].has_arrived():
-                entries, copy = self._sent.popleft()
+            while self._in_transfer and self._in_transfer[0][1].has_arrived():
+                entries, copy = self._in_transfer.popleft()
                 arrived = iter(copy.read())
                 for each in entries:
-                    if isinstance(each, _Sampled):
+                    if isinstance(each, _PendingSample):
                         self._timeline.add(each.read(arrived))
-                    elif isinstance(each, _Written):
+                    elif isinstance(each, _LibraryWrite):
                         self._checksum = next(arrived).tobytes() if each.checksum else None
                     else:
                         self._count(each, [*itertools.islice(arrived, len(each.tensors()))])
 
     def _count(self, ended: _StepEnded, numbers: Sequence[Values]) -> None:
-        """A sparse update that is written by hand may miss all sampled numbers. So once a step seems to have had none,
-        checksums of all weights decide."""
+        """Count the step if it had an update. A sparse hand-written one may miss all sampled values, so once a step seems
+        to have had none, checksums of all weights decide."""
         timeline, before = self._timeline, self._checksum
         self._checksum = numbers[-1].tobytes() if ended.checksum else None
         if not ended.is_by_hand:
             has_happened = ended.is_certain or not all(each.any() for each in numbers)
+            has_happened |= not ended.has_optimizer_call and timeline.resembles_update_in(ended.step)
             if self._has_counted_by_hand:  # those steps were skipped, and only had the script's writes
                 timeline.count.forget_after(0)
         else:
             has_happened = ended.is_certain or timeline.has_changed_in(ended.step)
-            self._has_missed |= not has_happened
+            self._needs_checksums |= not has_happened
             has_happened |= None not in (before, self._checksum) and before != self._checksum
         self._has_counted_by_hand = ended.is_by_hand and (has_happened or self._has_counted_by_hand)
         if has_happened and not timeline.is_undone_in(ended.step):
             timeline.count.add(ended.step)
+
+
+def _is_dense(gradient: Tensor) -> bool:
+    return type(gradient) is Tensor and gradient.layout == torch.strided

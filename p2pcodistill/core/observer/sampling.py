@@ -1,5 +1,5 @@
-"""Samples a few values of every weight tensor in one kernel call, and copies them to the host without synchronising with
-the GPU.
+"""Samples a few values of each weight tensor in one kernel call, and copies them to the host without synchronising with
+the GPU. The observer, the checks and the fingerprints of validated models all use these samples.
 
 In shape suffixes, T counts tensors and S the values of a sample.
 """
@@ -22,7 +22,7 @@ type Values = NDArray[np.float32]
 type Mask = NDArray[np.bool_]
 
 _MIN_NUMBERS, _MAX_NUMBERS, _TOTAL_NUMBERS = 8, 32, 1 << 14
-"""Of each tensor, and of all together."""
+"""The fewest and the most values that are sampled of each tensor, and the target for all tensors together."""
 
 
 class SampleLayout:
@@ -55,20 +55,27 @@ class WeightSample(NamedTuple):
         values_S = parts[0] if len(parts) == 1 else np.concatenate([*parts, np.zeros(0, np.float32)])
         return values_S if self.order_S is None else values_S[self.order_S]
 
+    def to_host(self) -> Values:
+        """The values in the order of the layout. This waits for a GPU."""
+        copy = HostCopy(self.parts)
+        copy.wait()
+        return self.join(copy.read())
+
 
 class WeightSampler:
     """Reads the same indices of the `weights` each time, also after they have been moved or cast. Of a sharded weight, it
-    reads this rank's shard."""
+    reads this rank's shard. It reads `num_values` of each tensor, or by default a number that falls as the tensors get more."""
 
-    def __init__(self, weights: Mapping[str, Tensor]) -> None:
-        self.layout = SampleLayout({}, [])
+    def __init__(self, weights: Mapping[str, Tensor], num_values: int = 0) -> None:
+        self.layout, self._num_values = SampleLayout({}, []), num_values
         self.watch(weights)
 
     def watch(self, weights: Mapping[str, Tensor]) -> None:
-        """Read these from now on. The layout stays the same object unless their names or sizes differ."""
+        """Sample these from now on. The layout stays the same object unless their names or sizes differ."""
         self.weights = {name: each for name, each in weights.items() if _is_readable(_local(each))}
         self._addresses = self._present_addresses()
-        self._count = min(_MAX_NUMBERS, max(_MIN_NUMBERS, _TOTAL_NUMBERS // max(1, len(self.weights))))
+        count = min(_MAX_NUMBERS, max(_MIN_NUMBERS, _TOTAL_NUMBERS // max(1, len(self.weights))))
+        self._count = self._num_values or count
         views = {name: self._view(_local(each)) for name, each in self.weights.items()}
         if (sizes := {name: len(each) for name, each in views.items()}) != self.layout.sizes:
             self.layout = SampleLayout(sizes, [each.requires_grad for each in self.weights.values()])
@@ -82,11 +89,11 @@ class WeightSampler:
         self._rounding = max(torch.finfo(each).eps for each in (torch.float32, *(key[1] for key in groups)))
 
     def release(self) -> None:
-        """Until the next sample, hold none of the weights' memory: the script may move or cast them."""
+        """Drop the views of the weights until the next sample, since the script may move or cast them."""
         self._groups, self._addresses = [], []
 
     def take(self) -> WeightSample:
-        """Sample the weights as they are now. The numbers stay on their devices."""
+        """Sample the weights as they are now. The values stay on their devices."""
         if self._present_addresses() != self._addresses:
             self.watch(self.weights)
         with without_autocast():
@@ -94,7 +101,7 @@ class WeightSampler:
         return WeightSample(self.layout, parts, self._order_S, self._rounding)
 
     def take_like(self, name: str, gradient: Tensor) -> Tensor | None:
-        """The numbers of a `gradient` at the places that are sampled of its weight; None if the two differ in layout."""
+        """The values of a `gradient` at the sampled indices of its weight. None if it is batched, or has another layout."""
         if name not in self.weights or not _is_readable(gradient) or not self.weights[name].is_contiguous():
             return None
         count, stride = self._count_and_stride(gradient)
@@ -124,8 +131,10 @@ def _local(tensor: Tensor) -> Tensor:
 
 
 def _is_readable(tensor: Tensor) -> bool:
-    """Whether it has plain floating-point numbers in memory."""
-    if torch.nn.parameter.is_lazy(tensor) or type(tensor.data) is not Tensor or tensor.is_meta:
+    """Whether it is a dense floating-point tensor with allocated storage. A tensor that `vmap` has batched has none."""
+    if torch.nn.parameter.is_lazy(tensor) or not torch._C._has_storage(tensor):
+        return False
+    if type(tensor.data) is not Tensor or tensor.is_meta:
         return False
     if not (tensor.layout == torch.strided and tensor.is_floating_point() and tensor.itemsize > 1):
         return False
@@ -152,15 +161,15 @@ class HostCopy:
                 self._tensors[index] = part
 
     def has_arrived(self) -> bool:
-        """Only waits in a simulation."""
+        """Whether the copy is complete. This only blocks in a simulation."""
         return all(map(has_arrived, self._events))
 
     def wait(self) -> None:
-        """From any thread."""
+        """Block until the copy is complete. Any thread may call this."""
         for each in self._events:
             if not each.query():  # type: ignore[no-untyped-call]
                 each.synchronize()
 
     def read(self) -> list[Values]:
-        """Once they have arrived. The copies are kept for long, so they are not in pinned memory."""
+        """The values, once they have arrived. They are kept for long, so they are copied out of pinned memory."""
         return [each.numpy().copy() for each in self._tensors]

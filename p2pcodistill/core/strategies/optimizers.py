@@ -3,19 +3,15 @@ weights."""
 
 from __future__ import annotations
 
-import functools
-import itertools
-import threading
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.observer.optimizer_hooks import step_listeners
 from p2pcodistill.errors import ConfigError
 
 GivenOptimizers: TypeAlias = Optimizer | Sequence[Optimizer] | Mapping[str, Optimizer]
@@ -69,31 +65,9 @@ def _contained(optimizer: Any) -> list[Any]:
     return inner if isinstance(inner, list) else [optimizer]
 
 
-class _Steps:
-    """When each optimizer of this process has last made a step. Wrappers such as ZeRO's have one of PyTorch's inside."""
-
-    def __init__(self) -> None:
-        self._lock, self._times = threading.Lock(), itertools.count()
-        self._last: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        # The hook stays: removing it could disturb another thread's step.
-        register_optimizer_step_post_hook(self._record)
-
-    def _record(self, optimizer: Optimizer, *_: object) -> None:
-        with self._lock:
-            self._last[optimizer] = next(self._times)
-
-    def now(self) -> int:
-        return next(self._times)
-
-    def since(self, time: int) -> list[Optimizer]:
-        with self._lock:
-            return [optimizer for optimizer, last in self._last.items() if last > time]
-
-
-_steps = functools.cache(_Steps)
-
-
 def watch_optimizers(named: Optimizers | None) -> Callable[[], Optimizers]:
     """A function that returns the `named` optimizers; without any, those that have made steps since this call."""
-    since = _steps().now() if named is None else 0
-    return lambda: named or Optimizers(_steps().since(since))
+    if named is not None:
+        return lambda: named
+    stepped = step_listeners().record()
+    return lambda: Optimizers(stepped())

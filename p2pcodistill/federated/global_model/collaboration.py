@@ -51,6 +51,7 @@ class GlobalModel(Collaboration):
 
     writes_weights = True
     _tells_first_updates = True
+    _contributes_first_update = True
 
     def __init__(self, config: GlobalModelConfig, roster: ModelMembers, local: LocalTraining) -> None:
         """Raises ConfigError like `LocalTrainingPlan`."""
@@ -76,6 +77,8 @@ class GlobalModel(Collaboration):
         self._began_at_zero = False
         self._is_finishing = False
         """Whether all ranks are in `finish`. Otherwise, rank 0 may be the only one that publishes."""
+        self._has_uncontributed = False
+        """Whether this rank knows that the weights have changes that the last contribution lacks."""
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         if shared is not None:
@@ -164,13 +167,19 @@ class GlobalModel(Collaboration):
             self.poll()
             return time.perf_counter() - start_s
         self.syncer.note_update(num_tokens or 0)
+        self._has_uncontributed = False
         if self.syncer.has_begun:
             self.has_counted = True
             self.syncer.exchange_if_due(step)
             self.syncer.keep_trained(is_last=is_last, may_exchange=not self._final.is_schedule_free())
-        else:  # this update was made without the others' contributions, and is replaced by them
+        else:  # the loop has not called `wait`, so this update is added to the global model once that is loaded
+            if self.needs_weights_before_update:
+                self.launcher.first_update = self._replica.state.read_first_update(num_tokens or 0)
+                self._replica.trained.after_step(is_last=is_last)
             self.poll()
         self.syncer.exchange_if_stopped()
+        if not self.is_held:
+            self.syncer.note_contributed()
         return time.perf_counter() - start_s
 
     def _last_repeated(self) -> float:
@@ -203,6 +212,13 @@ class GlobalModel(Collaboration):
             self.launcher.change_start()
 
     @property
+    def needs_weights_before_update(self) -> bool:
+        return self._contributes_first_update and not self.launcher.is_launched
+
+    def note_resumed_weights(self) -> None:
+        self._replica.state.note_loaded_weights()
+
+    @property
     def distorts_late_start(self) -> bool:
         return self._config.has_outer_optimizer and not self.syncer.orders.step
 
@@ -218,8 +234,11 @@ class GlobalModel(Collaboration):
                 coordinator.greeting.starts_over = self._began_at_zero or self.repeats_from_zero
                 if self._tells_first_updates and not coordinator.member.origin.empty.metadata.step:
                     coordinator.mismatches = MismatchDetector(coordinator.member)
+        was_held = self.is_held
         self.syncer.sync()
         self.syncer.exchange_if_stopped()
+        if was_held and not self.is_held:
+            self.syncer.note_contributed()
 
     def _num_spent(self) -> int:
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""
@@ -268,6 +287,14 @@ class GlobalModel(Collaboration):
 
     def before_finish(self) -> None:
         if not self.stop_requested:
+            if (
+                not self.syncer.has_begun
+            ):  # the global model is about to replace updates that no `step` has followed
+                has_updates = self._replica.ranks.broadcast_object(
+                    self._replica.observer.end_trailing_updates() > 0
+                )
+                if has_updates:
+                    self.save_uncontributed()
             self.syncer.has_published_last = self._replica.ranks.broadcast_object(
                 self.syncer.has_published_last
             )
@@ -277,25 +304,41 @@ class GlobalModel(Collaboration):
     @contextlib.contextmanager
     def _as_trained(self) -> Iterator[None]:
         """Within this context, the model has the weights of the last update, if they are kept and the script has put others
-        in their place. A schedule-free optimizer in eval mode makes its average of these."""
+        in their place. A schedule-free optimizer in eval mode makes its average of these.
+
+        It also notes whether the contribution that is made in this context lacks any change of the script's weights."""
         replica, final = self._replica, self._final
         is_settled = final.is_settled()
         with contextlib.ExitStack() as stack:
             if is_settled:
                 stack.callback(final.settle_optimizers)
                 final.unsettle_optimizers()
-            is_kept, is_overwritten = replica.trained.is_kept, replica.observer.is_overwritten()
+            num_trailing = replica.observer.end_trailing_updates()
+            is_included = self.syncer.unsynced is not None
+            if num_trailing:
+                is_included = self.syncer.admit_trailing_updates(num_trailing)
+            is_kept = replica.trained.is_kept
+            is_overwritten = replica.observer.is_overwritten(allows_rounding=final.is_schedule_free())
             if replica.part.is_sharded or (replica.reads_on_all_ranks and self._is_finishing):
                 is_kept = bool(replica.ranks.min_max(is_kept)[0])
                 is_overwritten = replica.ranks.broadcast_object(is_overwritten)
+            if not is_included:
+                has_changed = is_overwritten if is_settled else self.syncer.has_changed_since_contributing()
+                self._has_uncontributed |= has_changed or num_trailing > 0
             if is_kept and is_overwritten:
+                overwritten = replica.checksum()
                 stack.enter_context(replica.trained.in_model())
+                self._has_uncontributed |= int(overwritten) != int(replica.checksum())
             if is_settled:
                 stack.callback(final.unsettle_optimizers)
                 with replica.observer.writing(WeightChangeCause.OPTIMIZER):
                     final.settle_optimizers()
             yield
         replica.trained.release()
+        if (coordinator := self.syncer.coordinator) is not None and is_included:
+            is_clipped = num_trailing > 0 and coordinator.contributor.is_clipped
+            self._has_uncontributed |= coordinator.correction.replaces or is_clipped
+        self.syncer.note_contributed()
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         if self.syncer.has_begun and not self.syncer.has_published_last and not self.stop_requested:
@@ -320,6 +363,9 @@ class GlobalModel(Collaboration):
         self._replica.saving.advance()
         if not self._finisher.poll():
             return None
+        has_changed = self._has_uncontributed or self.syncer.has_changed_since_contributing()
+        if self._replica.ranks.min_max(has_changed)[1] and not self.has_only_repeated:
+            self.save_uncontributed()
         self.result = self._finisher.conclude(evaluate, has_other_data=self.has_other_data)
         self._refuse_untrained()
         return True

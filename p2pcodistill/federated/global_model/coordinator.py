@@ -125,7 +125,7 @@ class Coordinator:
         giving_way = PartitionRecovery(member, pace, publisher, gaps)
         self.listener = InboxProcessor(member, pace, self.greeting, giving_way, gaps)
         self._pauses = PauseController(member, pace, publisher, self.greeting)
-        self._contributor = Contributor(member, pace, publisher, self.greeting, giving_way, self._pauses)
+        self.contributor = Contributor(member, pace, publisher, self.greeting, giving_way, self._pauses)
         self._background = background
         self._context = context
         self._class_counts = class_counts
@@ -245,7 +245,7 @@ class Coordinator:
             self.mismatches.note_interval(pseudo_gradient_N, interval)
         if self.keeper is not None and not (is_final or member.stop_requested):
             self.keeper.before_exchange()
-        self._contributor.contribute(
+        self.contributor.contribute(
             PseudoGradient(pseudo_gradient_N, turns, buffers, exponents_N), interval, is_final=is_final
         )
         self._standing_in |= turns
@@ -283,9 +283,9 @@ class Coordinator:
             member.tell(interval_steps=interval_steps)
         is_held = self._pauses.must_wait(interval)
         restores = None
-        if (saved := self._contributor.take_unpublished()) is not None:
+        if (saved := self.contributor.take_unpublished()) is not None:
             if self._may_send(saved):
-                self._contributor.catch_up(saved)
+                self.contributor.catch_up(saved)
                 resets_optimizer |= self._recover()
                 self._changed.add(member.roster.site)
             else:

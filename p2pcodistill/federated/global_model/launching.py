@@ -23,7 +23,7 @@ from p2pcodistill.federated.global_model.history import ContributionHistory, Mod
 from p2pcodistill.federated.global_model.launch_state import LaunchState
 from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.mismatches import last_linear_of
-from p2pcodistill.federated.global_model.resuming import SavedContribution
+from p2pcodistill.federated.global_model.resuming import SavedContribution, UnpublishedUpdate
 from p2pcodistill.federated.global_model.training.local_training import LocalTrainingPlan
 from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
@@ -47,6 +47,8 @@ class Launcher:
         self._config, self._roster, self._plan, self._replica = config, roster, plan, replica
         self.run_start = RunStart(folder, config, roster, replica.context)
         self.is_launched = False
+        self.first_update: UnpublishedUpdate | None = None
+        """What the script has trained before the launch, if its loop did not call `wait`."""
         self._earlier: EarlierLaunch | None = None
 
     def take_start(self, fitted_to: Collection[str] = ()) -> None:
@@ -92,7 +94,7 @@ class Launcher:
         """Once, on every rank: build on the start, and on the training checkpoint if one was loaded. Returns what
         `Syncer.connect` takes; see `LaunchState` for `num_spent`."""
         replica, state, weights = self._replica, self._replica.state, self._replica.weights
-        self.is_launched = True
+        self.is_launched, first, self.first_update = True, self.first_update, None
         history = None if state.own is None else state.own["history"]
         if self.run_start.enter(
             history,
@@ -107,7 +109,7 @@ class Launcher:
             state.own = None
             state.gone = []
         background = background_for(replica.layout.num_weights, self._config, replica.link)
-        buffers, unpublished = state.read_resumed()
+        buffers, unpublished = state.read_resumed(first)
         correction_N = replica.owners.pair(weights.new_vector(replica.owners.size))
         vector = weights.paired(CorrectionVector(weights.held, replica.owners, correction_N, weights.wait))
         if replica.ranks.rank != 0:
@@ -125,6 +127,7 @@ class Launcher:
         context.report(GlobalModelJoined([*self._roster.others], self._plan.weight, counts is not None))
         member = LocalMember(self._roster, self._config, origin, saved, vector, replica.link, context.clock)
         coordinator = Coordinator(member, saved, attempt, background, context, counts, state.gone)
+        coordinator.greeting.first_update = first
         coordinator.head_members = frozenset(state.start.fitted_to or [])
         if self.run_start.store is not None:
             coordinator.keeper = CheckpointWriter(self.run_start.store, member)

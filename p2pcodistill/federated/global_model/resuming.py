@@ -11,13 +11,14 @@ from typing import Any
 
 from torch import Tensor
 
+from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
 from p2pcodistill.federated.global_model.history import MAX_LINEAGE, ContributionHistory, PastStage
-from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.owners import Vector, VectorShards
 from p2pcodistill.federated.global_model.partitions import ContributionMark
 from p2pcodistill.federated.global_model.training_stats import IntervalStats, TrainingStats
-from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, pieces
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
 
@@ -32,6 +33,20 @@ class UnpublishedUpdate:
     buffers: Mapping[str, Tensor]
     num_updates: int
     """The steps of the interval that were not skipped, as far as the rule of four updates needs to know."""
+
+    def after(self, earlier: UnpublishedUpdate | None, owners: VectorShards) -> UnpublishedUpdate:
+        """These updates together with the `earlier` ones, which are added to this vector in place."""
+        if earlier is None:
+            return self
+        owners.each(_add, owners, self.pseudo_gradient_N, earlier.pseudo_gradient_N)
+        interval = IntervalStats(*map(sum, zip(earlier.interval, self.interval, strict=True)))
+        return replace(self, interval=interval, num_updates=earlier.num_updates + self.num_updates)
+
+
+@remote
+def _add(owners: VectorShards, vector_N: Tensor, other_N: Vector) -> None:
+    for piece in pieces(owners.size):
+        vector_N[piece].add_(other_N[piece])
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +201,16 @@ def resume(
         ),
     )
     return replace(own, metadata=metadata), unpublished
+
+
+def includes_published(saved: SavedContribution | None, own: ContributionMetadata) -> bool:
+    """Whether the weights of the training checkpoint, or without one the initial weights, include all steps of the site's
+    contribution `own`. Otherwise, an update of those weights repeats training that the global model already has."""
+    if saved is None:
+        return not own.num_exchanges
+    kept = saved.own.metadata
+    num_unpublished = 0 if saved.unpublished is None else saved.unpublished.interval.num_steps
+    return _place(replace(kept, step=kept.step + num_unpublished)) >= _place(own)
 
 
 def _with_logged_tokens(saved: Contribution, logged: ContributionMetadata) -> Contribution:

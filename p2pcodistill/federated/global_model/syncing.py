@@ -57,6 +57,8 @@ class Syncer:
         """Whether the weights have been replaced by the global model, from which training begins."""
         self.first_checksum: Tensor | None = None
         """That of this rank's weights at that point."""
+        self._contributed: Tensor | None = None
+        """That of the weights of the last contribution, with the corrections since. None if it is not known."""
         self.has_published_last = self.has_stalled = self._has_stopped = False
         self._due: frozenset[int] = frozenset()
         """The turns that wait for their exchange."""
@@ -80,7 +82,7 @@ class Syncer:
         self._replica.constants.after_update(functools.partial(self._replica.weights.read, None))
         if self.coordinator is not None:
             self.coordinator.has_batches = self._teacher.has_batches
-        self.has_published_last = False
+        self.has_published_last, self._contributed = False, None
         self._interval = self._interval.after_update(num_tokens)
         self._num_unsynced = [each + 1 for each in self._num_unsynced]
 
@@ -193,6 +195,29 @@ class Syncer:
     def unsynced(self) -> IntervalStats | None:
         """The updates since the last exchange, if the weights have learnt anything that the site has not contributed."""
         return self._interval if self.has_begun and (self._interval.num_steps > 0 or self._has_rest) else None
+
+    def note_contributed(self) -> None:
+        """Before the script gets the weights back: if all its updates are contributed, remember their checksum."""
+        if self.has_begun and self.unsynced is None:
+            self._contributed = self._replica.checksum()
+
+    def has_changed_since_contributing(self) -> bool:
+        """Whether this rank's weights differ from those at `note_contributed`. This waits for a GPU."""
+        return self._contributed is not None and int(self._contributed) != int(self._replica.checksum())
+
+    def admit_trailing_updates(self, num_updates: int) -> bool:
+        """On rank 0, before the last exchange: return whether it includes the updates since the last `step`.
+
+        They join the steps since the last exchange. If there are none, they must be enough for a contribution of their
+        own, and must not repeat the end of a finished training."""
+        assert self.coordinator is not None
+        self.coordinator.collect()
+        own, least = self.coordinator.member.own.metadata, self._replica.context.config.min_interval_steps
+        if not self._interval.num_steps and (num_updates < least or own.is_final or not own.step):
+            return False
+        self._has_rest = True
+        self.coordinator.contributor.add_trailing_updates(num_updates)
+        return True
 
     def exchange(
         self,
@@ -307,20 +332,24 @@ class Syncer:
             self._due = frozenset()
             self._has_rest = False
         if orders.replaces:
-            if coordinator is not None:
-                coordinator.fill_weights()
             with replica.observer.writing(WeightChangeCause.REPLACEMENT), replica.constants.writing():
+                if is_checksummed := not self.has_begun and orders.restores is not None:
+                    weights.write(self.global_model())
+                    self.first_checksum = replica.checksum()
+                if coordinator is not None:
+                    coordinator.fill_weights()
                 weights.write(self._filled_weights())
             replica.observer.restart_count(
                 coordinator.num_restored_updates if coordinator and orders.restores else 0
             )
             if not self.has_begun:
                 self.has_begun = True
-                self.first_checksum = replica.checksum()
+                self.first_checksum = self.first_checksum if is_checksummed else replica.checksum()
                 self._interval = IntervalStats()
                 self._has_rest = False
                 if coordinator is not None:
                     self._tell_of_lost_local(orders.step, coordinator.member.origin.checkpoint)
+                    self._warn_of_dropped_updates(coordinator)
                 replica.state.own = None
             if orders.restores is not None:
                 self._interval, self._has_rest = IntervalStats(*orders.restores), True
@@ -422,6 +451,20 @@ class Syncer:
                     "the script has loaded them from a training checkpoint, they begin untrained"
                 )
 
+    def _warn_of_dropped_updates(self, coordinator: Coordinator) -> None:
+        """A single repeated update is not worth a warning, but an epoch is."""
+        is_finished = coordinator.member.own.metadata.is_final
+        if (
+            coordinator.greeting.has_dropped_first
+            and self._replica.observer.had_several_updates
+            and not is_finished
+        ):
+            self._replica.context.warn(
+                "the updates before the first step() do not count, because the weights on which they were made lack "
+                "earlier training that the global model has: call codistiller.wait() before the loop"
+            )
+        coordinator.greeting.has_dropped_first = False
+
     def _recover(self) -> None:
         """On every rank, after an interval's pseudo-gradient was dropped: reset the optimizers, and restore the
         floating-point buffers of the last accepted interval. Integer buffers keep their values."""
@@ -452,7 +495,7 @@ class Syncer:
 
     def hold(self) -> None:
         """Pause training until the global model has replaced the weights, which come from a training checkpoint."""
-        self.has_begun, self._num_left = False, None
+        self.has_begun, self._num_left, self._contributed = False, None, None
         self._replica.trained.release()
         self._due = frozenset()
         self.orders.is_held = True

@@ -25,6 +25,8 @@ class GuardedGlobalModel(GlobalModel):
     """
 
     _tells_first_updates = False
+    _contributes_first_update = False
+    """The weights are only guarded once training has begun, so nothing shows that an earlier update was private."""
 
     def __init__(
         self,

@@ -46,6 +46,8 @@ class Contributor:
         first_step, gain = member.origin.empty.metadata.step, member.config.outer_gain
         self._intervals = PseudoGradientGuard(member.owners, first_step, member.start_rms, gain, spikes)
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
+        self.is_clipped = False
+        """Whether the guards have scaled the last pseudo-gradient down, or have dropped it."""
 
     def contribute(self, gradient: PseudoGradient, interval: IntervalStats, *, is_final: bool) -> None:
         """An outer step: judge, step, publish, apply. The `interval` has the updates since the last exchange of any turn."""
@@ -62,6 +64,7 @@ class Contributor:
             self._count(interval)
             with record_function("p2pcodistill.guard"):
                 judgement = self._judge(gradient, is_final=is_final)
+            self.is_clipped = judgement.factor < 1
             if judgement.factor:
                 self._step(gradient, judgement, level)
             else:
@@ -81,6 +84,11 @@ class Contributor:
             self._giving_way.review()
         self._pace.end_exchange(turns)
         self._pauses.report_troubles()
+
+    def add_trailing_updates(self, num_updates: int) -> None:
+        """The next contribution includes updates after the last `step`, which have changed all turns."""
+        self._open_turns = self._member.owners.all_turns
+        self._member.guard.add_steps(num_updates)
 
     def take_unpublished(self) -> UnpublishedUpdate | None:
         """What a training checkpoint has yet to contribute, once the members are known with whom it is shared."""

@@ -21,7 +21,7 @@ from p2pcodistill.federated.global_model.history import name_of
 from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.membership.publishing import ContributionPublisher
 from p2pcodistill.federated.global_model.rejoining import RejoinCheck
-from p2pcodistill.federated.global_model.resuming import SavedContribution
+from p2pcodistill.federated.global_model.resuming import SavedContribution, UnpublishedUpdate
 from p2pcodistill.federated.global_model.sparse.gaps import LogCatchUp
 from p2pcodistill.federated.global_model.states import MemberState, MemberTrigger
 from p2pcodistill.federated.global_model.stepping import has_fixed_rate
@@ -49,6 +49,10 @@ class FirstContribution:
         """Whether the loop has made its first update as that of step 0, and has not skipped the published steps."""
         self.starts_over = False
         """The same, or a library's loop makes the published steps again from step 0."""
+        self.first_update: UnpublishedUpdate | None = None
+        """What the script has trained before the launch, if its loop did not call `wait`."""
+        self.has_dropped_first = False
+        """Whether that update was made on outdated weights, and does not count."""
 
     def take_own(self, offer: CheckpointOffer, arrived: Contribution | RefusedError) -> None:
         """The site's last frames have `arrived`. Raises ConfigError if they are of a later rollback."""
@@ -132,7 +136,12 @@ class FirstContribution:
             if saved is not None:
                 self._relaunch()
             self._rejoining.greet(has_steps=False, has_saved_steps=False, has_finished=False)
-        self._saved = self._published = None
+        if (first := self.first_update) is not None:
+            is_rolled_back = origin.checkpoint is not None and saved is None
+            if is_new := not is_rolled_back and resuming.includes_published(saved, own.metadata):
+                member.unpublished = first.after(member.unpublished, member.owners)
+            self.has_dropped_first = not is_new
+        self._saved = self._published = self.first_update = None
         if member.guards_spikes:
             member.guard.resume(member.own.metadata.work)
         member.arrivals.leave_out(member.roster.site)

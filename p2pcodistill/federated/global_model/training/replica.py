@@ -53,6 +53,7 @@ class Replica:
         is_read = self.ranks.rank == 0 or self.reads_on_all_ranks
         self.trained = TrainedWeights(part, self.ranks.world_size, is_read=is_read)
         self.observer.before_load = self.trained.keep
+        self.observer.after_optimizer = self.trained.after_optimizer
         self.state = MemberStateDict(context, weights, owners)
 
     def checksum(self) -> torch.Tensor:

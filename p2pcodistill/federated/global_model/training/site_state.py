@@ -37,6 +37,7 @@ class MemberStateDict:
         """The site's contribution in the training checkpoint that was loaded, until training begins."""
         self.gone: list[str] = []
         """Members that had finished far ahead when that checkpoint was written."""
+        self._loaded_N: Tensor | None = None
         folder = owners.folder
         needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
         if len(owners.rank_of) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
@@ -116,9 +117,33 @@ class MemberStateDict:
         self.own = saved["own"]
         self.gone = saved["gone"]
 
-    def read_resumed(self) -> tuple[Mapping[str, Tensor], UnpublishedUpdate | None]:
+    def note_loaded_weights(self) -> None:
+        """On every rank, while the model has the weights of the training checkpoint: keep them for `read_first_update`."""
+        self._loaded_N = self._weights.paired(vectors.empty(self._owners.size))
+        self._weights.read(self._loaded_N)
+        self._weights.wait()
+
+    def read_first_update(self, num_tokens: int) -> UnpublishedUpdate:
+        """On every rank, at a first `step` that no `wait` has preceded: what the script has added to the initial weights,
+        or to those of its training checkpoint."""
+        weights, vector_N, self._loaded_N = self._weights, self._loaded_N, None
+        if vector_N is None:
+            vector_N = weights.paired(vectors.empty(self._owners.size))
+            for piece in vectors.pieces(self._owners.size):
+                vector_N[piece] = self.start.weights_N[piece]
+        weights.read_minus(vector_N)
+        buffers = weights.read(None)
+        weights.wait()
+        weights.barrier()
+        return UnpublishedUpdate(
+            vector_N, IntervalStats(1, num_tokens), buffers, self._observer.num_updates(1)
+        )
+
+    def read_resumed(
+        self, first: UnpublishedUpdate | None
+    ) -> tuple[Mapping[str, Tensor], UnpublishedUpdate | None]:
         """The buffers of the training checkpoint, and the pseudo-gradient that it holds. On every rank, while the model has
-        the checkpoint's weights."""
+        the checkpoint's weights, plus the `first` update if there is one."""
         saved = None if self.own is None else self.own["unpublished"]
         weights = self._weights
         pseudo_gradient_N = None
@@ -131,6 +156,8 @@ class MemberStateDict:
             weights.barrier()
             weights.read_minus(pseudo_gradient_N)
             weights.barrier()
+            if saved is not None and first is not None:
+                self._owners.each(_subtract, self._owners, pseudo_gradient_N, first.pseudo_gradient_N)
         weights.wait()
         if saved is None:
             return buffers, None

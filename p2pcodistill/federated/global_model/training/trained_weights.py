@@ -2,7 +2,8 @@
 script replaces them before `finish`, as with a moving average or its best epoch.
 
 A small model is copied after every step. A larger one is copied to the host after the last step that the script has
-announced, and before `load_state_dict` overwrites it.
+announced, and before `load_state_dict` overwrites it. Optimizer steps after the last `step` renew the copy of a small
+model at once, and that of a larger one before such a load.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ class TrainedWeights:
         self._part, self._num_ranks, self._is_read = part, num_ranks, is_read
         self._own: dict[str, Tensor] = {}
         self._copies: dict[str, Tensor] = {}
-        self._is_small = self._is_trained = self._is_last = False
+        self._is_small = self._is_trained = self._is_last = self._is_outdated = False
         self.is_kept = False
-        """Whether there is a copy of the weights as the last `step` has left them."""
+        """Whether there is a copy of the trained weights."""
 
     def _find(self) -> None:
         """Look up the model's tensors again, because the script may have replaced them."""
@@ -49,9 +50,16 @@ class TrainedWeights:
         self._is_trained, self._is_last = True, is_last
         self.renew()
 
+    def after_optimizer(self, is_repeated: bool) -> None:
+        """On every rank, after an optimizer's step, which `is_repeated` if it is not the first update since `step`. In an
+        ordinary loop, `after_step` follows, so no copy is made here."""
+        self._is_outdated = self._is_trained
+        if self._is_small and (is_repeated or self._is_last):
+            self.renew()
+
     def renew(self) -> None:
         """Refresh or discard the copy, because an update or an outer step has changed the weights."""
-        self.is_kept = self._is_trained and self._is_small
+        self.is_kept, self._is_outdated = self._is_trained and self._is_small, False
         if not (self.is_kept and self._is_read):
             self._copies = {}
             if self._is_last:
@@ -68,6 +76,8 @@ class TrainedWeights:
     def keep(self) -> None:
         """Copy the trained weights to the host if they fit, because the script may be about to overwrite them. This needs
         no other rank, and waits for a GPU."""
+        if self._is_outdated:
+            self.renew()
         if self._is_trained and not self.is_kept:
             own = self._shards() if self._is_read else {}
             if self._num_ranks * sum(each.nbytes for each in own.values()) <= _HOST_SHARE * spare_bytes():
