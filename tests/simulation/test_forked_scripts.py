@@ -30,9 +30,15 @@ from p2pcodistill.simulation.scripts import gpu_states
 from p2pcodistill.simulation.scripts.job import originals_of
 from p2pcodistill.simulation.scripts.memory import Footprint
 from p2pcodistill.simulation.virtual.forked import cores, probe, run_ahead
+from p2pcodistill.simulation.virtual.forked.barrier import (
+    SliceNotice,
+    TimeGrant,
+    TimeSlice,
+    receive_slice,
+    send,
+)
 from p2pcodistill.simulation.virtual.forked.frame_files import JobFrameFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
-from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Sign, Turn, receive_turn, send
 from p2pcodistill.simulation.virtual.forked.rank import ForkTime
 from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
 from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptTemplate
@@ -132,8 +138,8 @@ def alone(project: Project) -> Run:
 
 
 @pytest.fixture(autouse=True)
-def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cores, "LOOK_INTERVAL_S", 0.05)
+def _check_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cores, "WATCHDOG_INTERVAL_S", 0.05)
 
 
 @pytest.mark.parametrize(
@@ -393,7 +399,7 @@ def test_a_context_is_what_the_gpus_lose_and_only_gpus_with_room_are_used(
         (os.getpid(), 1, 750, (7700, 3500)),
     ):
         set_free(*free_mib)
-        measure.note_turn(pid, Turn([], 0.0, None, step, reserved_mib << 20))
+        measure.note_slice(pid, TimeSlice([], 0.0, None, step, reserved_mib << 20))
     assert [each.gpu_bytes >> 20 for each in seen] == [500, 1300]
     assert (seen[1].gpus, seen[1].free_gpu_bytes >> 20, seen[1].is_exclusive) == (
         ("1", "2", "GPU-4a"),
@@ -416,14 +422,17 @@ def test_a_loop_that_polls_its_node_passes_the_time_of_its_sleeps() -> None:
     ours, theirs = Pipe()
     with ours, theirs:
         for now_s in (1.0, 3.0):
-            send(ours, Resumption([], now_s, 0.0, 0.1, 0.0, None))
+            send(ours, TimeGrant([], now_s, 0.0, 0.1, 0.0, None))
         fork = ForkTime(theirs)
         fork._codistiller = SimpleNamespace(num_steps=0)
         for _ in range(4):
             assert fork.clock() == 1.0
             fork.note_real_sleep(2.0)
-            fork.note_look()
-        assert [receive_turn(ours), receive_turn(ours)] == [Sign.SLEEP, Turn([], 1.0, 2.0, 0, 0)]
+            fork.note_poll()
+        assert [receive_slice(ours), receive_slice(ours)] == [
+            SliceNotice.SLEEP,
+            TimeSlice([], 1.0, 2.0, 0, 0),
+        ]
 
 
 def test_a_hang_is_followed_by_a_restart_if_the_scenario_allows_one(project: Project) -> None:
@@ -444,7 +453,7 @@ def test_a_full_disk_gets_one_line(tmp_path: Path) -> None:
 
 def test_much_output_is_cut(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_process, "MAX_LOG_BYTES", 1 << 20)
-    monkeypatch.setattr(cores, "LOOK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(cores, "WATCHDOG_INTERVAL_S", 0.0)
     run = project.run(ALONE, [["prints"], ()])
     assert 1 << 20 < sum(path.stat().st_size for path in run.folder.glob("0/group*.log")) < 3 << 20
 

@@ -1,6 +1,7 @@
-"""Unchanged scripts in virtual time: their nodes run in the simulator, and each script in a fork of one template.
+"""Runs unchanged scripts in virtual time. Their nodes run in the simulator, and each script runs in a *fork*, a child
+process of the fork server (the *template*).
 
-In the simulator, `job` runs the sites of a job, `ranks` stands for one script, and `cores` lets the forks compute side by
-side. In a fork, `rank` gives `join` its clock and its exchange, and `work` charges for teachers and validation. `meeting`
-is what the two sides say to each other: begin there.
+Begin with `barrier`, which defines how the simulator and a fork synchronise. In the simulator, `job` runs the sites of a
+job, `ranks` connects one script to its node, and `cores` schedules the forks on the CPU cores. In a fork, `rank` provides
+the clock and the exchange that `join` uses, and `work` adds the virtual time of teachers and validation.
 """

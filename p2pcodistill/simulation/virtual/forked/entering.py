@@ -1,4 +1,5 @@
-"""In a fork, before its script. This module does not import torch, since the script may have to set variables first."""
+"""Switches a fork to virtual time before its script starts. This module does not import torch, because the script may have
+to set environment variables first."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ RANK_MODULE = f"{__package__}.rank"
 
 
 def enter() -> None:
-    """Put this process into the virtual time of the simulator that has asked for it."""
+    """Make `join` in this process use the virtual time of the simulator that has launched it."""
     connection = Connection(int(os.environ[VIRTUAL_TIME_VARIABLE]))
     rank, real_sleep = (os.getpid(), threading.get_ident()), time.sleep
     fork_time: ForkTime | None = None

@@ -1,4 +1,4 @@
-"""Carries the error with which a job of scripts has ended from the job's process to that of `simulate`."""
+"""Passes the error of a failed job of scripts from the job's process to the process of `simulate`, through a file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pcodistill.errors import ConfigError, GroupError, MachineError, NeedsReal
 from p2pcodistill.simulation.jobs import Job
 
 _KINDS = (NeedsRealNodesError, GroupError, ConfigError, MachineError, UserError)
-"""The first that fits an error stands for it."""
+"""An error is stored as the first of these types of which it is an instance."""
 
 
 def _path_of(job: Job, folder: Path) -> Path:
@@ -17,13 +17,13 @@ def _path_of(job: Job, folder: Path) -> Path:
 
 
 def note_failure(job: Job, folder: Path, error: UserError) -> None:
-    """Leave `error` in the run folder."""
+    """Write `error` to a file in the run folder."""
     kind = next(number for number, each in enumerate(_KINDS) if isinstance(error, each))
     _path_of(job, folder).write_text(json.dumps([kind, str(error)]), encoding="utf-8")
 
 
 def take_failure(job: Job, folder: Path) -> UserError | None:
-    """What `note_failure` has left, once."""
+    """Return the error that `note_failure` has written, if any, and delete its file."""
     if not (path := _path_of(job, folder)).exists():
         return None
     kind, message = json.loads(path.read_bytes())

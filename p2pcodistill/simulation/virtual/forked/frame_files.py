@@ -1,4 +1,4 @@
-"""In the simulator: the frames that nodes offer to their forks, as files. Sites that hold the same frame share its file."""
+"""Writes the frames that simulated nodes offer to their forks to files. Sites that have the same frame share one file."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from p2pcodistill.errors import MachineError
 from p2pcodistill.simulation.virtual.disk import MemoryFrame
 
 _NUM_KEPT_OFFERS = 2
-"""Of each teacher, as `CheckpointOffer` promises."""
+"""The files of this many offers of each teacher are kept, as `CheckpointOffer` guarantees."""
 
 
 class JobFrameFiles:
-    """The files of one job, in `folder`. Each stays as long as any site holds it."""
+    """The frame files of one job, in `folder`. They are reference-counted: a file exists as long as any site holds it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._num_holders: Counter[str] = Counter()
 
     def hold(self, frame: MemoryFrame) -> None:
-        """Raises MachineError."""
+        """Add a reference to `frame`, and write its file if this is the first one. Raises MachineError."""
         name = frame.signed.frame_id
         if not self._num_holders[name]:
             try:
@@ -37,7 +37,7 @@ class JobFrameFiles:
         self._num_holders[name] += 1
 
     def release(self, name: str) -> None:
-        """The inverse of `hold`."""
+        """Drop a reference to the frame `name`, and delete its file if this was the last one."""
         self._num_holders[name] -= 1
         if not self._num_holders[name]:
             del self._num_holders[name]
@@ -45,18 +45,18 @@ class JobFrameFiles:
 
 
 class OfferedFiles:
-    """What one fork may read of the `files`."""
+    """The references to `files` that keep the frames offered to one fork readable."""
 
     def __init__(self, files: JobFrameFiles) -> None:
         self._files = files
         self._offers: dict[tuple[str, bool], deque[list[str]]] = {}
         self._outdated: list[str] = []
-        self._in_last_turn: list[str] = []
+        self._in_last_slice: list[str] = []
 
     def add(
         self, offer: CheckpointOffer, store: Store[MemoryFrame, bytes], *, is_complete: bool = True
     ) -> CheckpointOffer:
-        """The same offer, with its frames from `store` in a folder."""
+        """Write the frames of `offer` from `store` to files, and return the offer with their folder."""
         names = {file.file_name for file in offer.frames}
         frames = [frame for frame in store.frames(offer.teacher) if frame.signed.frame_id in names]
         for frame in frames:
@@ -67,15 +67,16 @@ class OfferedFiles:
             self._outdated += kept.popleft()
         return replace(offer, folder=str(self._files.folder))
 
-    def begin_turn(self) -> None:
-        """The fork gets all offers so far. It stands still, so no race decides which files it finds."""
-        for name in self._in_last_turn:
+    def begin_slice(self) -> None:
+        """Drop the references that were outdated before the previous time slice. The fork is blocked at a barrier now, so
+        deleting files cannot race with its reads."""
+        for name in self._in_last_slice:
             self._files.release(name)
-        self._in_last_turn, self._outdated = self._outdated, []
+        self._in_last_slice, self._outdated = self._outdated, []
 
     def close(self) -> None:
-        """The fork has ended."""
-        self._in_last_turn += self._outdated
-        self._in_last_turn += [name for kept in self._offers.values() for names in kept for name in names]
+        """Drop all references, after the fork has exited."""
+        self._in_last_slice += self._outdated
+        self._in_last_slice += [name for kept in self._offers.values() for names in kept for name in names]
         self._offers, self._outdated = {}, []
-        self.begin_turn()
+        self.begin_slice()

@@ -1,4 +1,4 @@
-"""In the simulator: runs the scripts of one job, with their nodes, links and faults."""
+"""Runs the scripts of one job in the simulator, with their nodes, links and faults."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from p2pcodistill.simulation.virtual.step_time import StepTimes
 
 
 class ForkedJob:
-    """The scripts of `job`, of the `scenario` in the run folder `folder`. `places` has the files of each machine."""
+    """Runs the scripts of `job`, a job of `scenario`, in the run folder `folder`. `places` has each machine's files."""
 
     def __init__(
         self,
@@ -54,7 +54,8 @@ class ForkedJob:
         seat: int,
         probe: Probe | None = None,
     ) -> None:
-        """Jobs that run side by side have different seats, which decide on their GPUs. A `probe` measures the first site."""
+        """`seat` is the job's index among the jobs that run in parallel, and selects its GPUs. A `probe` measures the memory
+        of the first site."""
         self._probe = probe
         self._job, self._places, self._logs, self._setup = job, places, logs, setup
         self._scenario = of_arm = scenario.of_arm(job.arm)
@@ -84,18 +85,22 @@ class ForkedJob:
         self._unfinished = {*self._expected}
 
     def run(self) -> None:
-        """Train to the end. Raises UserError, after all scripts have ended, if one has failed or left nothing to compare,
-        or if a fault never happened. SIGTERM raises SystemExit, so that the mirrors lose their links to the user's files."""
+        """Run all scripts to their end.
+
+        Raises UserError, after all scripts have ended, if one has failed or has produced no result to compare, or if a fault
+        was never triggered. SIGTERM raises SystemExit, so that the cleanup removes the mirrors' links to the user's
+        files."""
         with contextlib.ExitStack() as cleanup:
             handler = signal.signal(signal.SIGTERM, lambda signum, _frame: sys.exit(128 + signum))
             cleanup.callback(signal.signal, signal.SIGTERM, handler)
             cleanup.callback(self._scripts.close)
             make_folder(self._frames_folder)
             cleanup.callback(shutil.rmtree, self._frames_folder)
-            self._seat_scripts(cleanup.enter_context(Ports()))
+            self._attach_scripts(cleanup.enter_context(Ports()))
             for ranks in self._ranks.values():
                 cleanup.callback(ranks.close)
-            cleanup.callback(signal.signal, signal.SIGTERM, signal.SIG_IGN)  # while the others run
+            # Ignore SIGTERM during the other cleanup callbacks.
+            cleanup.callback(signal.signal, signal.SIGTERM, signal.SIG_IGN)
             self._scripts.start()
             self._run.clock.call_later(STUCK_S, self._require_progress)
             self._run.run(math.inf, is_over=lambda: not self._unfinished)
@@ -105,9 +110,9 @@ class ForkedJob:
             self._scripts.require_result(self._places[name])
             pass_on_late_warning(self._places[name].run_folder)
 
-    def _seat_scripts(self, ports: Ports) -> None:
+    def _attach_scripts(self, ports: Ports) -> None:
         job, scenario, run = self._job, self._scenario, self._run
-        num_at_once = max(2, self._setup.num_cores // job.num_threads)  # a script may wait for its disk
+        num_at_once = max(2, self._setup.num_cores // job.num_threads)  # a script may block on I/O
         is_steady = scenario.virtual.step_time_tail == "none"
         shared = JobResources(
             run.clock,
@@ -143,7 +148,7 @@ class ForkedJob:
         if name not in self._expected:
             return
         (self._unfinished.discard if ranks.has_finished else self._unfinished.add)(name)
-        if ranks.has_finished and not ranks.num_steps:  # the others would wait for it in vain
+        if ranks.has_finished and not ranks.num_steps:  # the other sites would wait for it forever
             self._logs.flush()
             self._scripts.require_result(self._places[name])
 

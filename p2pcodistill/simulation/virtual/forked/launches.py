@@ -1,4 +1,4 @@
-"""In the simulator: the files, variables and exits of one site's script, as under a real node."""
+"""Prepares the files and environment variables of one site's script, and handles its exits, as a real node does."""
 
 from __future__ import annotations
 
@@ -34,16 +34,17 @@ from p2pcodistill.simulation.processes.machines import replace_machine
 from p2pcodistill.simulation.scripts.job import ScriptJob, script_at, script_failure
 from p2pcodistill.simulation.virtual.forked import entering
 
-Sequel: TypeAlias = Literal["none", "restart", "begin again"]
+NextAction: TypeAlias = Literal["none", "restart", "begin again"]
 Report: TypeAlias = Callable[[Event], None]
 
 _TRACEBACK_LINES = 200
 
 
 class Launches:
-    """Launches the script of the site with the files `place` as forks of the `template` in that folder.
+    """Launches the script of the site whose files are `place`. `template` is the folder of the fork server.
 
-    Its methods raise GroupError if the script has failed for good, and NeedsRealNodesError if it has several ranks.
+    The methods raise GroupError if the script has failed and is not restarted, and NeedsRealNodesError if it has several
+    ranks.
     """
 
     def __init__(
@@ -73,11 +74,11 @@ class Launches:
 
     @property
     def has_to_begin_again(self) -> bool:
-        """Whether the last launch has asked for another one, without its training checkpoints."""
+        """Whether the last launch has requested a restart without its training checkpoints."""
         return self._spec.begin_again_path.exists()
 
     def prepare(self) -> None:
-        """Write what the next launch is told."""
+        """Empty the outbox, and write the settings of the next launch."""
         for leftover in self._paths.outbox.iterdir():
             leftover.unlink()
         (attempts := AttemptCounter(self._paths)).enter(self._stage)
@@ -85,7 +86,7 @@ class Launches:
         self._environment |= write_launch(spec, self._paths.group_spec)
 
     def fork(self, connection: int) -> Fork:
-        """Start the script, which meets the simulator over this descriptor. Raises MachineError."""
+        """Start the script. `connection` is the file descriptor of its connection to the simulator. Raises MachineError."""
         self._working_folder = self._working_folder or self._scripts.working_folder(self._place)
         with open_log(self._paths.group_log) as log, Path(os.devnull).open("rb") as nothing:
             self._log_offset_bytes, self._next_stall_s = log.tell(), STALL_TOLD_S
@@ -100,7 +101,7 @@ class Launches:
             )
 
     def replace_machine(self) -> None:
-        """Empty the site's disk, on which the user then puts the project again."""
+        """Simulate a new machine: empty the site's disk, and then restore the project's files, as a user would."""
         replace_machine(self._place)
         self._working_folder = None
         for folder in (self._paths.outbox, self._paths.training):
@@ -108,9 +109,9 @@ class Launches:
         for path, data in self._description.items():
             path.write_bytes(data)
 
-    def look(self, busy_s: float, report: Report, *, may_restart: bool) -> bool:
-        """The script has been computing for so many real seconds without a word. Returns whether it hangs, and has to be
-        killed for a restart."""
+    def check_hang(self, busy_s: float, report: Report, *, may_restart: bool) -> bool:
+        """Check a script that has computed for `busy_s` real seconds without a heartbeat. Returns whether it hangs, and has
+        to be killed and restarted."""
         self._require_one_rank()
         shorten_log(self._paths.group_log)
         if 0 < self.group.hang_timeout_s < busy_s:
@@ -126,11 +127,11 @@ class Launches:
             self._next_stall_s *= 2
         return False
 
-    def judge(
+    def handle_exit(
         self, status: int, state: SiteState, report: Report, restart_in_s: float | None, *, is_stopped: bool
-    ) -> Sequel:
-        """Report the script's exit with this `status`, and return what follows. `restart_in_s` is None if a crash is the
-        last that is allowed."""
+    ) -> NextAction:
+        """Report that the script has exited with `status`, and return what to do next. `restart_in_s` is None if no restarts
+        after a crash are left."""
         self._require_one_rank()
         end = GroupEnd(
             status if status >= 0 else 128 - status,
@@ -139,18 +140,18 @@ class Launches:
             long_tail=self._tail(_TRACEBACK_LINES),
             state=state_at_exit(self._spec, has_finished=state.is_fixed),
         )
-        verdict = self._exits.judge(self._spec, end, is_stopped=is_stopped, restart_in_s=restart_in_s)
-        if verdict.ends_attempt:
+        decision = self._exits.judge(self._spec, end, is_stopped=is_stopped, restart_in_s=restart_in_s)
+        if decision.ends_attempt:
             AttemptCounter(self._paths).begin_again()
-        report(verdict.event)
-        match verdict.outcome:
+        report(decision.event)
+        match decision.outcome:
             case "finished" | "stopped":
                 return "none"
             case "begin again":
                 return "begin again"
             case "crashed" if restart_in_s is not None:
                 return "restart"
-        raise GroupError(script_failure(self._job, self._place, verdict.event))
+        raise GroupError(script_failure(self._job, self._place, decision.event))
 
     def _require_one_rank(self) -> None:
         if self._spec.needs_node_path.exists():

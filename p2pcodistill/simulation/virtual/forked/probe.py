@@ -1,4 +1,4 @@
-"""Measures the memory of the first site of a job, each time before the other sites take as much."""
+"""Measures the memory of a job's first site when it joins and at its first steps, before the other sites allocate theirs."""
 
 from __future__ import annotations
 
@@ -13,22 +13,25 @@ from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.simulation.scripts.gpu_states import gpu_states
 from p2pcodistill.simulation.scripts.memory import Footprint
-from p2pcodistill.simulation.virtual.forked.meeting import Turn
+from p2pcodistill.simulation.virtual.forked.barrier import TimeSlice
 
 NUM_STEPS = 2
-"""By then, the gradients and the optimizer's state exist, and a step has run beside them."""
+"""After this many steps, the gradients and the optimizer state are allocated, and a whole step has run with them in
+memory."""
 _MIN_CONTEXT_BYTES, _MAX_CONTEXT_BYTES = 250 << 20, 2 << 30
-"""The bounds of a CUDA context. Other programs may take or free memory while it is measured."""
+"""The measured size of a CUDA context is clamped to these, because other programs may allocate or free memory meanwhile."""
 _MIN_FREE_SHARE = 0.9
-"""A further GPU is only used if it has this share of the memory that is free on the fullest of the first ones."""
+"""A GPU beyond the first job's is only used if it has this share of the free memory of the first job's fullest GPU."""
 _FOOTPRINT_FILE = "footprint.json"
 _SIZE_LINE = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
 
 
 class Probe:
-    """Measures the first script to join, and the first to make each of the first steps. Create it before any starts.
+    """Measures the memory of the first script to join, and of the first to complete each of the first steps. Create it
+    before any script starts.
 
-    `check` gets each measurement. The last is left in the folder of the `template`, for all jobs of the simulation.
+    `check` is called with each measurement. The last one is written to the folder `template`, where all jobs of the
+    simulation can read it.
     """
 
     def __init__(
@@ -37,54 +40,56 @@ class Probe:
         self._file, self._check = Path(template, _FOOTPRINT_FILE), check
         self._free_host_bytes = spare_bytes()
         states = gpu_states(gpus) if gpus else {}
-        # Jobs that run side by side take further GPUs than the first job does.
+        # Jobs that run in parallel use GPUs beyond those of the first job.
         least_bytes = min((states[name].free_bytes for name in gpus[:num_sites] if name in states), default=0)
         self._gpus = {
             name: each for name, each in states.items() if each.free_bytes >= _MIN_FREE_SHARE * least_bytes
         }
         self._unreserved_bytes = sum(each.free_bytes for each in self._gpus.values())
-        self._reserved_bytes: dict[int, int] = {}  # by the script's process
+        self._reserved_bytes: dict[int, int] = {}  # by the script's process id
         self._context_bytes = 0
         self._num_steps = -1
         self._is_over = False
         self.num_trained = 0
-        """The script's trained parameters, once they are known."""
+        """The number of the script's trainable parameters, once it is known."""
 
     def must_run_alone(self, *, has_started: bool) -> bool:
-        """Whether a script's next turn may take memory that is not measured yet, and so has to run alone."""
+        """Whether a script's next time slice may allocate memory that has not been measured yet, and so has to run alone."""
         return self._num_steps < (1 if has_started else 0)
 
-    def note_turn(self, pid: int, turn: Turn) -> None:
-        """The script in the process `pid` has ended this `turn`, and stands still."""
+    def note_slice(self, pid: int, time_slice: TimeSlice) -> None:
+        """Measure the script in the process `pid`, which has completed `time_slice` and is blocked at a barrier."""
         if self._is_over:
             return
         if self._gpus and self._num_steps < 1:
-            self._measure_context(pid, turn)
-        if turn.num_steps <= self._num_steps:
+            self._measure_context(pid, time_slice)
+        if time_slice.num_steps <= self._num_steps:
             return
-        self._num_steps = turn.num_steps
+        self._num_steps = time_slice.num_steps
         context_bytes = min(max(self._context_bytes, _MIN_CONTEXT_BYTES), _MAX_CONTEXT_BYTES)
         footprint = Footprint(
             num_trained=self.num_trained,
             host_bytes=_added_bytes(pid),
             free_host_bytes=self._free_host_bytes,
-            gpu_bytes=turn.gpu_bytes + context_bytes if turn.gpu_bytes and self._gpus else 0,
+            gpu_bytes=time_slice.gpu_bytes + context_bytes if time_slice.gpu_bytes and self._gpus else 0,
             free_gpu_bytes=min((each.free_bytes for each in self._gpus.values()), default=0),
             gpus=tuple(self._gpus),
             is_exclusive=any(each.is_exclusive for each in self._gpus.values()),
         )
         self._check(footprint)
-        if turn.num_steps >= NUM_STEPS and self.num_trained:
+        if time_slice.num_steps >= NUM_STEPS and self.num_trained:
             write_durably(self._file, footprint.model_dump_json().encode())
             self._is_over = True
 
-    def _measure_context(self, pid: int, turn: Turn) -> None:
-        """PyTorch does not count the CUDA context, which grows as kernels are loaded. It is what the GPUs lose beyond
-        PyTorch's reservations in the turns that run alone: the first to join, and the first to make a step."""
-        is_measured = turn.num_steps > self._num_steps
-        if not is_measured and self._reserved_bytes.get(pid, 0) == turn.gpu_bytes:
+    def _measure_context(self, pid: int, time_slice: TimeSlice) -> None:
+        """Measure the CUDA context, which PyTorch's statistics omit, and which grows as kernels are loaded.
+
+        Its size is the drop in free GPU memory that PyTorch's reserved memory does not explain, during the time slices that
+        run alone: those of the first script to join, and of the first to make a step."""
+        is_measured = time_slice.num_steps > self._num_steps
+        if not is_measured and self._reserved_bytes.get(pid, 0) == time_slice.gpu_bytes:
             return
-        self._reserved_bytes[pid] = turn.gpu_bytes
+        self._reserved_bytes[pid] = time_slice.gpu_bytes
         if states := gpu_states([*self._gpus]):
             unreserved_bytes = sum(each.free_bytes for each in states.values()) + sum(
                 self._reserved_bytes.values()
@@ -94,16 +99,18 @@ class Probe:
 
 
 def read_footprint(template: str) -> Footprint | None:
-    """What a `Probe` has left, if anything."""
+    """Return the measurement that a `Probe` has written to the folder `template`, if there is one."""
     file = Path(template, _FOOTPRINT_FILE)
     return Footprint.model_validate_json(file.read_bytes()) if file.exists() else None
 
 
 def _added_bytes(pid: int) -> int:
-    """What a script and its children take beyond their template. Each counts with its share of the pages that they have in
-    common, such as a data set in the workers of a `DataLoader`, and without its share of the template's."""
+    """Return the host memory that a script and its child processes use in addition to the fork server's.
+
+    Each process counts with its share of the pages that they have in common, such as a data set in the workers of a
+    `DataLoader`, but without its share of the fork server's pages."""
     num_bytes = 0
-    with contextlib.suppress(psutil.Error):  # it has just ended
+    with contextlib.suppress(psutil.Error):  # the script has just exited
         script = psutil.Process(pid)
         private_bytes, proportional_bytes = _memory_of(script.ppid())
         inherited_bytes, command = max(0, proportional_bytes - private_bytes), script.cmdline()
@@ -117,7 +124,7 @@ def _added_bytes(pid: int) -> int:
 
 
 def _memory_of(pid: int) -> tuple[int, int]:
-    """The bytes that only this process has written to, and its proportional set size without files."""
+    """Return the private dirty bytes of the process, and its proportional set size (PSS) without file-backed pages."""
     try:
         lines = Path(f"/proc/{pid}/smaps_rollup").read_text()
     except OSError:

@@ -1,5 +1,5 @@
-"""In the simulator: the script of one site, as its node's `VirtualRanks`. It does what a real node's supervisor and link
-do."""
+"""Connects one site's script to its simulated node, as that node's `VirtualRanks`. It replaces a real node's supervisor and
+its link to the ranks."""
 
 from __future__ import annotations
 
@@ -29,30 +29,31 @@ from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted, R
 from p2pcodistill.core.telemetry.records import Record, to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.simulation.virtual.clock import VirtualClock
+from p2pcodistill.simulation.virtual.forked.barrier import TimeGrant, TimeSlice
 from p2pcodistill.simulation.virtual.forked.cores import Cores, ScriptLaunch
 from p2pcodistill.simulation.virtual.forked.frame_files import JobFrameFiles, OfferedFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
-from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn
 from p2pcodistill.simulation.virtual.forked.run_ahead import RunAhead
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 START_S = 1.0
 """The virtual time from a launch to the script's `join`, in which the nodes connect."""
-_MOMENT_S = 1e-6
-"""A fork is resumed this much after the end of its turn, when all else of that instant has happened."""
+_EPSILON_S = 1e-6
+"""A fork is resumed this long after the end of its time slice, so that all other events of that instant come first."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobResources:
-    """What the scripts of a job share."""
+    """The resources that the scripts of a job share."""
 
     clock: VirtualClock
     cores: Cores
     files: JobFrameFiles
     step_time_s: Callable[[str], float]
-    """Draws that of a site's next update."""
+    """Samples the duration of the named site's next update."""
     may_run_ahead: Callable[[], bool]
-    """Whether updates take a fixed time, and no fault has to meet a script at its exact step."""
+    """Returns whether forks may skip barriers: updates take a fixed time, and no pending fault needs a script's exact
+    step."""
     teacher_time_ratio: float
     seed: int
 
@@ -68,8 +69,8 @@ class _Launch:
 
 
 class ScriptRanks:
-    """See `virtual.ranks.VirtualRanks`. Whatever ends the job is raised from the clock's callbacks, as `Launches`
-    describes."""
+    """See `virtual.ranks.VirtualRanks`. The errors of `Launches`, which end the job, are raised from the clock's
+    callbacks."""
 
     def __init__(
         self, node: VirtualNode, launches: Launches, shared: JobResources, finish: Callable[[], None]
@@ -84,7 +85,7 @@ class ScriptRanks:
         self._ruin_seed: int | None = None
         self.num_steps = 0
         self.stepped_s = 0.0
-        """When it was launched, or has last made a step."""
+        """The virtual time of the script's last step, or of its launch if it has made none."""
         self.has_finished = False
         node.is_heard = False
 
@@ -93,7 +94,7 @@ class ScriptRanks:
     def launch(self, offers: Sequence[CheckpointOffer]) -> None:
         """See `VirtualRanks`. The script gets its offers when it joins."""
         self._launches.prepare()
-        script = ScriptLaunch(self._launches.fork, self._look, self._fail_early)
+        script = ScriptLaunch(self._launches.fork, self._check_hang, self._fail_early)
         run_ahead = RunAhead(has_peers=bool(self._node.links))
         self._launch = launch = _Launch(script, OfferedFiles(self._shared.files), run_ahead)
         self.num_steps, self.stepped_s, self.has_finished = 0, self._clock.now_s, False
@@ -102,9 +103,10 @@ class ScriptRanks:
         self._resume(launch, self._clock.now_s, START_S)
 
     def kill(self) -> None:
-        """See `VirtualRanks`. The turn that is under way is completed, or chance would decide what the script has saved."""
+        """See `VirtualRanks`. The running time slice is completed first, or real timing would decide what the script has
+        saved."""
         if self._launch is not None:
-            self._shared.cores.turn_of(self._launch.script)
+            self._shared.cores.wait_for_slice(self._launch.script)
         self.close()
         self._num_restarts, self._ruin_seed = 0, None
 
@@ -150,46 +152,46 @@ class ScriptRanks:
         """See `VirtualRanks`."""
         self._ruin_seed = self._shared.seed
 
-    # --- turns ---------------------------------------------------------------------------------------------------------
+    # --- time slices ---------------------------------------------------------------------------------------------------
 
     def _send(self, launch: _Launch, message: NodeMessage) -> None:
         launch.orders.append(encode_link_message(message))
 
     def _resume(self, launch: _Launch, from_s: float, pause_s: float | None) -> None:
-        shared, meets_from_s = self._shared, from_s
+        shared, next_barrier_s = self._shared, from_s
         if pause_s is None:
             pause_s = self.step_time_s = shared.step_time_s(self._node.name) * self._factor
             if shared.may_run_ahead() and launch.on_stopped is None:
-                meets_from_s = launch.run_ahead.until_s(from_s, self.num_steps, pause_s)
-        until_s = max(from_s + pause_s, self._clock.now_s + _MOMENT_S)
+                next_barrier_s = launch.run_ahead.until_s(from_s, self.num_steps, pause_s)
+        until_s = max(from_s + pause_s, self._clock.now_s + _EPSILON_S)
         orders, launch.orders = launch.orders, []
-        launch.offered.begin_turn()
-        resumption = Resumption(
-            orders, until_s, meets_from_s, self.step_time_s, shared.teacher_time_ratio, self._ruin_seed
+        launch.offered.begin_slice()
+        grant = TimeGrant(
+            orders, until_s, next_barrier_s, self.step_time_s, shared.teacher_time_ratio, self._ruin_seed
         )
-        shared.cores.resume(launch.script, resumption)
+        shared.cores.resume(launch.script, grant)
         self._clock.call_at(until_s, self._collect, launch)
 
     def _collect(self, launch: _Launch) -> None:
         if launch is not self._launch:
             return
-        if (turn := self._shared.cores.turn_of(launch.script)) is None:
+        if (time_slice := self._shared.cores.wait_for_slice(launch.script)) is None:
             self._note_exit(launch)
             return
-        if turn.num_steps != self.num_steps:  # now, as the turn may end many steps later
-            self.stepped_s = turn.now_s
-        for time_s, data, frame in turn.sent:
-            self._clock.call_at(time_s, self._hear, launch, data, frame)
-        self._clock.call_at(turn.now_s + _MOMENT_S, self._end_turn, launch, turn)
+        if time_slice.num_steps != self.num_steps:  # a time slice may span many steps
+            self.stepped_s = time_slice.now_s
+        for time_s, data, frame in time_slice.sent:
+            self._clock.call_at(time_s, self._receive, launch, data, frame)
+        self._clock.call_at(time_slice.now_s + _EPSILON_S, self._end_slice, launch, time_slice)
 
-    def _end_turn(self, launch: _Launch, turn: Turn) -> None:
+    def _end_slice(self, launch: _Launch, time_slice: TimeSlice) -> None:
         if launch is self._launch:
-            self.num_steps = turn.num_steps
-            if turn.pause_s == 0:
-                launch.run_ahead.note_frame(turn.num_steps)
-            self._resume(launch, turn.now_s, turn.pause_s)
+            self.num_steps = time_slice.num_steps
+            if time_slice.pause_s == 0:
+                launch.run_ahead.note_frame(time_slice.num_steps)
+            self._resume(launch, time_slice.now_s, time_slice.pause_s)
 
-    def _hear(self, launch: _Launch, data: bytes, frame: bytes | None) -> None:
+    def _receive(self, launch: _Launch, data: bytes, frame: bytes | None) -> None:
         if launch is not self._launch:
             return
         message = decode_link_message(data, launch.state.event_types)
@@ -231,34 +233,37 @@ class ScriptRanks:
 
     # --- the end of a launch -------------------------------------------------------------------------------------------
 
-    def _look(self, busy_s: float) -> None:
+    def _check_hang(self, busy_s: float) -> None:
         may_restart = self._num_restarts < self._launches.group.max_restarts
-        if self._launches.look(busy_s, self._node.report, may_restart=may_restart):
+        if self._launches.check_hang(busy_s, self._node.report, may_restart=may_restart):
             assert self._launch is not None and self._launch.script.fork is not None, "it is computing"
-            self._launch.script.fork.send_signal(signal.SIGKILL)  # which counts as a crash
+            self._launch.script.fork.send_noticeal(signal.SIGKILL)  # which counts as a crash
 
     def _fail_early(self, status: int) -> None:
-        """An exit that ends the job need not wait for its virtual time, which a script that hangs would never let come."""
+        """Raise the error of an exit that fails the job right away. If another script hangs, the simulator would never reach
+        the virtual time of that exit."""
         launch, launches = self._launch, self._launches
         may_restart = self._num_restarts < launches.group.max_restarts or launches.has_to_begin_again
         if status and launch is not None and launch.on_stopped is None and not may_restart:
-            launches.judge(status, launch.state, self._node.report, None, is_stopped=False)
+            launches.handle_exit(status, launch.state, self._node.report, None, is_stopped=False)
 
     def _note_exit(self, launch: _Launch) -> None:
         assert launch.script.fork is not None, "it has ended"
         status, node = launch.script.fork.wait(), self._node
-        if node.is_heard:  # the rank has died without a word
+        if node.is_heard:  # the rank has exited without sending `Left`
             self._dispatch(launch, Left())
         self.close()
         group, is_stopped = self._launches.group, launch.on_stopped is not None
         delay_s = restart_delay_s(group.restart_delay_s, self._num_restarts)
         restart_in_s = delay_s if self._num_restarts < group.max_restarts else None
-        sequel = self._launches.judge(status, launch.state, node.report, restart_in_s, is_stopped=is_stopped)
+        action = self._launches.handle_exit(
+            status, launch.state, node.report, restart_in_s, is_stopped=is_stopped
+        )
         if launch.on_stopped is not None:
             launch.on_stopped()
-        elif sequel == "begin again":
+        elif action == "begin again":
             node.launch()
-        elif sequel == "restart":
+        elif action == "restart":
             self._num_restarts += 1
             self._clock.call_later(delay_s, self._restart, node.num_starts)
         else:

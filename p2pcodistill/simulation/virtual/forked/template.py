@@ -1,4 +1,5 @@
-"""In the process of `simulate`: starts the template of a scenario's script, and says what the jobs need to know of it."""
+"""Starts the fork server (the *template*) for a scenario's script in the process of `simulate`, and passes its setup to the
+jobs."""
 
 from __future__ import annotations
 
@@ -20,17 +21,17 @@ from p2pcodistill.simulation.virtual.forked import entering
 from p2pcodistill.simulation.virtual.forked.probe import read_footprint
 
 SCRIPTS_VARIABLE = "P2PCODISTILL_SCRIPTS"
-"""Tells the jobs their `ScriptSetup`, as JSON."""
+"""The environment variable that passes the `ScriptSetup` to the jobs, as JSON."""
 
 _ALWAYS_USED = (entering.__name__, entering.RANK_MODULE, "p2pcodistill.assembly.simulated")
 _OF_GLOBAL_MODELS = ("p2pcodistill.federated.global_model.joining",)
 
 
 class ScriptSetup(StrictModel):
-    """What all jobs of one simulation share, besides the scenario."""
+    """The settings that all jobs of one simulation share, besides the scenario."""
 
     template: str
-    """Its folder."""
+    """The folder of the fork server."""
     originals: MirrorSettings
     started_in: Path
     run_root: Path
@@ -39,8 +40,10 @@ class ScriptSetup(StrictModel):
 
 
 class ScriptTemplate(Template):
-    """The template for all runs of the scenario's script, which are guarded as `originals` says. It imports while the first
-    job is prepared. Raises NeedsRealNodesError and MachineError."""
+    """The fork server for all runs of the scenario's script. `originals` protects the user's files from these runs.
+
+    The server imports the script's libraries while the first job is being prepared. Raises NeedsRealNodesError and
+    MachineError."""
 
     def __init__(
         self,
@@ -63,7 +66,8 @@ class ScriptTemplate(Template):
             source_of = ProjectSnapshot(originals.snapshot).source_of
             script, folder = script and source_of(script), source_of(folder)
         imports = imports_of(script or scenario.group.module, environment, also=own, started_in=folder)
-        raise_limit()  # for the template and the jobs, which take three descriptors for each site
+        # The fork server and the jobs need three file descriptors for each site.
+        raise_limit()
         super().__init__(imports, environment)
         self.originals = originals
         self.setup = ScriptSetup(
@@ -75,12 +79,13 @@ class ScriptTemplate(Template):
             gpus=tuple(gpus),
         )
         self.environment = same_hashes(environment) | {SCRIPTS_VARIABLE: self.setup.model_dump_json()}
-        """For the process that runs the jobs."""
+        """The environment variables for the process that runs the jobs."""
         self._scenario = scenario
         self._max_sites: int | None = None
 
     def max_sites_at_once(self) -> int | None:
-        """For how many sites there is memory; 0 until the first job has measured that, and None if it will not."""
+        """Return how many sites fit into memory. That is 0 until the first job has measured it, and None if the scenario
+        disables the measurement."""
         if not self._scenario.virtual.probes_memory:
             return None
         if self._max_sites is None and (footprint := read_footprint(self.folder)) is not None:
@@ -89,7 +94,7 @@ class ScriptTemplate(Template):
 
 
 def why_real_nodes(scenario: ScenarioConfig) -> str | None:
-    """What keeps the scenario's script out of virtual time, as far as that is known before it runs."""
+    """Return why the scenario's script cannot run in virtual time, or None if no reason is known before it runs."""
     if scenario.group.num_ranks > 1:
         return f"each site has {scenario.group.num_ranks} ranks"
     if not CAN_FORK:

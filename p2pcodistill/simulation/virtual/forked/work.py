@@ -1,9 +1,9 @@
-"""In a fork: what teachers and validation cost in virtual time, by the work of their forward passes.
+"""Estimates the virtual time of teachers and validation in a fork, from the work of their forward passes.
 
-The work of a pass is compared with that of the passes of an update, whose time is given. If both call the same model, that
-goes by the size of its input, which also works for compiled and fused models. If one calls the model's parts instead, the
-inputs are not comparable, and it goes by the multiplications in the layers. Nothing is timed, so the same script is always
-charged the same.
+The work of such a pass is compared with that of an update's forward passes, whose virtual time is known. If both call the
+same model, the work is measured by the size of the inputs, which also works for compiled and fused models. If one calls
+submodules instead, the inputs are not comparable, and the work is the number of multiplications in the layers. Nothing is
+timed, so the same script always gets the same virtual time.
 """
 
 from __future__ import annotations
@@ -29,43 +29,44 @@ from p2pcodistill.core.models.stopwatch import Activity, Stopwatch
 from p2pcodistill.core.telemetry.training_events import TimeSpent
 
 FORWARD_SHARE = 1 / 3
-"""Of an update: a backward pass costs two forward passes."""
+"""The forward pass's share of an update, given that a backward pass costs two forward passes."""
 _NUM_COMPARED_UPDATES = 5
-"""Their median counts, since a script may also evaluate between two updates, or have a short batch."""
+"""The median work of this many updates is used, since a script may evaluate between two updates, or have a short batch."""
 _MEASURED: tuple[Activity, ...] = ("teachers", "validation", "exchanges")
 
 
 class _Size(NamedTuple):
-    """A fan-in is the number of multiplications for each element of an output."""
+    """The size of a module. Its fan-in is the number of multiplications for each element of its output."""
 
     num_parameters: int
     fan_in: int
     own_fan_in: int
-    """Without the submodules."""
+    """The fan-in without the submodules."""
 
 
 @dataclass(slots=True)
 class _Work:
-    """Of one outermost call, or of several."""
+    """The work of one or more outermost module calls."""
 
     num_parameters: int = 0
-    """Of the largest module."""
+    """The number of parameters of the largest module that was called."""
     by_inputs: int = 0
     by_layers: int = 0
 
 
 class WorkMeter:
-    """Counts the calls of modules on this thread. Those that `stopwatch` does not take for the script's own training go to
-    `charge`, in forward passes of an update."""
+    """Measures the work of module calls on this thread. For each call that `stopwatch` attributes to an activity other than
+    training, `charge` gets its work, as a multiple of an update's forward pass."""
 
     def __init__(self, stopwatch: Stopwatch, charge: Callable[[Activity, float], None]) -> None:
         self._stopwatch, self._charge = stopwatch, charge
         self._thread = threading.get_ident()
-        self._calls: list[int] = []  # for each that is under way, the work of the layers that it has called
+        self._calls: list[int] = []  # for each running call, the work of the submodules that it has called
         self._of_update = _Work()
         self._of_last_updates: deque[_Work] = deque(maxlen=_NUM_COMPARED_UPDATES)
         self._sizes = WeakKeyDictionary[nn.Module, _Size]()
-        # Hooks on the model would miss the calls of its parts, and be copied and saved with it.
+        # The hooks are global: hooks on the model would miss direct calls of its submodules, and be copied and saved with
+        # it.
         register_module_forward_pre_hook(self._before_call)
         register_module_forward_hook(self._after_call, with_kwargs=True, always_call=True)
         warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
@@ -84,7 +85,7 @@ class WorkMeter:
             self._calls.append(0)
 
     def _after_call(self, module: nn.Module, *call: Any) -> None:
-        """`call` ends with the output. After an exception, PyTorch leaves out the keywords."""
+        """The forward hook. `call` ends with the output. After an exception, PyTorch omits the keyword arguments."""
         if not (self._is_counting() and self._calls):
             return
         by_layers = self._calls.pop()
@@ -105,7 +106,7 @@ class WorkMeter:
             update.by_inputs += work.by_inputs
             update.by_layers += work.by_layers
             return
-        # An update that is compiled as a whole shows no work.
+        # An update that is compiled as a whole is not counted by the hooks, so no work is recorded for it.
         usual = self._of_last_updates or [update if update.by_inputs else work]
         if any(each.num_parameters == work.num_parameters for each in usual):
             num_passes = work.by_inputs / statistics.median(each.by_inputs for each in usual)
@@ -126,20 +127,22 @@ def _size_of(module: nn.Module) -> _Size:
 
 
 def _largest(tensors: Any) -> int:
-    """The number of elements in the largest of them, and at least 1."""
+    """Return the number of elements of the largest tensor in `tensors`, and at least 1."""
     found = [tensors] if isinstance(tensors, torch.Tensor) else all_tensors(tensors)
     return max([1, *(each.numel() for each in found)])
 
 
 class ProcessorShares:
-    """What the parts of a run really cost beside its training, by the processor time of this process. It is only reported:
-    virtual time leaves out the coding of frames, and would show an exchange to be free."""
+    """Measures the CPU time of teachers, validation and exchanges in this process, relative to that of training.
+
+    These shares are only reported. Virtual time omits the encoding and decoding of frames, so it would show exchanges as
+    free."""
 
     def __init__(self, stopwatch: Stopwatch) -> None:
         self._stopwatch = stopwatch
         self._since_s = time.process_time()
         self._seconds: defaultdict[Activity | None, float] = defaultdict(float)
-        self._training_s = 0.0  # virtual, as reported
+        self._training_s = 0.0  # the virtual training time reported so far
         self._reported = dict.fromkeys(_MEASURED, 0.0)
 
     def lap(self) -> None:
@@ -149,7 +152,7 @@ class ProcessorShares:
         self._since_s = now_s
 
     def measured(self, spent: TimeSpent) -> TimeSpent:
-        """The same, with as much for teachers, validation and exchanges as they have taken in proportion to training."""
+        """Return `spent` with the times of teachers, validation and exchanges in their measured proportion to training."""
         self._training_s += spent.training_s
         scale = self._training_s / self._seconds["training"] if self._seconds["training"] else 0.0
         added = {each: max(0.0, scale * self._seconds[each] - self._reported[each]) for each in _MEASURED}
