@@ -294,11 +294,11 @@ class Codistiller(CoreCodistiller):
             )
         return total.tensor
 
-    def _further_entries(self) -> dict[str, Any]:
+    def _extra_entries(self) -> dict[str, Any]:
         counts = {} if self._sums is None else self._sums.state_dict()
         return {"masked_sums": counts, "start_checksums": self.kept.changes.start}
 
-    def _load_further_entries(self, state: Mapping[str, Any]) -> None:
+    def _load_extra_entries(self, state: Mapping[str, Any]) -> None:
         if counts := state.get("masked_sums"):
             self.sums.load_state_dict(counts)
         self._resumed_step = self.num_steps

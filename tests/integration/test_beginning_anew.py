@@ -16,7 +16,7 @@ import pathlib, signal, sys, time, torch, p2pcodistill
 site = p2pcodistill.site()
 def pause_at(name):
     if site.name == "berlin" and pathlib.Path(name).exists():
-        while pathlib.Path(name).exists() and not codistiller.hears_stop():
+        while pathlib.Path(name).exists() and not codistiller.has_stop_request():
             time.sleep(0.05)
 torch.manual_seed(0)
 model, rows = torch.nn.Linear(4, 2), torch.randn(16, 4)

@@ -29,7 +29,7 @@ while codistiller.num_steps < 20:
         model.bias.data += 1  # as other random numbers would
     if mistake == "node fails" and codistiller.num_steps == 5:
         pathlib.Path("disk fails").touch()
-        while not codistiller.hears_stop():
+        while not codistiller.has_stop_request():
             pass
 codistiller.finish()
 if site.name == "berlin" and mistake == "is killed":

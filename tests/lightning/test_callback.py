@@ -445,7 +445,7 @@ def test_progress_follows_the_updates_that_are_really_made(
     seen, exchange, state = {}, ScriptedExchange(), CoreState()
 
     def note(_trainer: Any, model: Classifier, *_: Any) -> None:
-        model.codistiller.reporter.tells_progress = True
+        model.codistiller.reporter.reports_progress = True
         if step := model.codistiller.num_steps:
             seen[step] = round(step / model.codistiller.progress)
 

@@ -98,7 +98,7 @@ class Sites:
         self.codistiller = joined = make_codistiller(
             model, CodistillationConfig(**keys), exchange=exchange, teachers=[{self.other: 1.0}], **options
         )
-        joined.hears_stop()  # a board only hands out what this rank has seen in its inbox
+        joined.has_stop_request()  # a board only hands out what this rank has seen in its inbox
         joined.ending._conclusion.write = lambda *_, **__: self.afterwards.append(loss_of(model.state_dict()))
         return joined
 

@@ -22,14 +22,16 @@ from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 
 QUICK_S = 0.5
-"""A tiny model outruns any link, and would lose most of its exchanges to save a moment. So while transfers take less than
-this, a site keeps to its plan. It may wait for them for `GRACE_S` in all, and for `GRACE_SHARE` of its time."""
+"""A tiny model trains faster than any link can transfer it, so delaying its exchanges would drop most of them to save very
+little time. While transfers take less than this, a site therefore keeps its planned exchange interval. It may block for such
+transfers for a total of `GRACE_S` plus `GRACE_SHARE` of its elapsed time."""
 GRACE_S, GRACE_SHARE = 3.0, 0.01
 MIN_AVERAGED_BITS = 1
-"""For each weight. Coarser frames would leave out most of what a site has learnt, and a mean with them would undo steps."""
+"""The minimum number of bits per weight in a frame that is used for averaging. A coarser frame would omit most of the site's
+updates, so that averaging with it would undo training."""
 OVERDUE_S = 600.0
-"""An exchange that has not been completed within this time, nor within `wait_s`, may never be."""
-_PACES_PER_INTERVAL = 4
+"""An exchange that is still incomplete after both this time and `wait_s` is overdue, since it may never complete."""
+_REPORTS_PER_INTERVAL = 4
 
 
 class Backpressure:
@@ -50,30 +52,31 @@ class Backpressure:
         self.pending: list[str] = []
         """The neighbours with which the last exchange is not complete."""
         self.num_completed: Counter[str] = Counter()
-        """How often each has ceased to be pending."""
+        """For each neighbour, how often an exchange with it has gone from pending to complete."""
         self.is_quick = True
-        """See `QUICK_S`."""
+        """Whether transfers are so short that no exchange is delayed for them; see `QUICK_S`."""
         self.used_grace_s = 0.0
         self._is_overdue = False
         # Only rank 0 uses the following.
-        self._began_s = self._exchanged_s = self._watched_s = self._now_s()
+        self._began_s = self._exchanged_s = self._tracked_s = self._now_s()
         self._was_pending = False
         self._announced: dict[str, list[tuple[Version, float]]] = defaultdict(list)  # with their progress
-        self._busy_s = self._last_busy_s = 0.0  # the time of transfers, in this exchange and the one before
+        # The duration of the transfers of this exchange, and of the previous one.
+        self._busy_s = self._last_busy_s = 0.0
         self._seen_busy_s: float | None = None
         self.is_withdrawn = False
         """See `withdraw`."""
-        self._told: ProgressReport | None = None
-        self._told_s = -math.inf
+        self._last_report: ProgressReport | None = None
+        self._last_report_s = -math.inf
         if self._exchange is not None:
             self._exchange.send_progress_report(b"")
 
     def admits_exchange(self, step: int) -> bool:
-        """An exchange is due after `step` updates. Returns whether to make it now; otherwise it is put off."""
+        """Return whether the exchange that is due after `step` updates may begin now. Otherwise, it is marked as delayed."""
         clock = self._clock
         is_round = self._rounds.is_impatient or agreement_is_due(self._config, step)
         if not clock.is_put_off or self._ranks.world_size == 1 or is_round:
-            self.look(step)
+            self.refresh(step)
         if not self.is_complete and clock.may_delay_exchange(step, is_overdue=self._is_overdue):
             clock.is_put_off = True
             return False
@@ -86,31 +89,32 @@ class Backpressure:
 
     @property
     def fetching(self) -> Collection[str]:
-        """The teachers whose frames are on their way here, as far as this rank knows."""
+        """The teachers whose frames are being downloaded, as far as this rank knows."""
         return () if self._exchange is None else self._exchange.links().fetching
 
     def note_exchange(self, step: int, step_s: float | None) -> None:
-        """The site is about to publish. An update takes `step_s` without any waiting, if that is known.
+        """Call this before the site publishes. `step_s` is the duration of an update without any waiting, if it is known.
 
-        A weak link first makes exchanges rarer. Frames get coarser if they would miss the floor, or take longer than the
-        site has trained so far: the run may stop early, and its first steps say little about its speed."""
+        A slow link first makes exchanges rarer. Frames are only quantised more coarsely if the site would otherwise miss its
+        minimum number of exchanges, or if a transfer would take longer than the site has trained so far. The second limit
+        exists because the run may stop early, and its first steps predict its speed poorly."""
         self._exchanged_s = self._now_s()
         if self._exchange is not None and step_s is not None:
             interval = max(self._clock.usual_interval(step), 1 / self._config.fewest_exchanges)
             num_steps = min(interval * self._clock.length(step), step)
             self._exchange.allow_frames(num_steps * step_s, self._min_frame_bytes)
-        if self._config.wait_s or not self.pending:  # or else nothing would keep a queue from growing
+        if self._config.wait_s or not self.pending:  # otherwise, the queue could grow without bound
             self._last_busy_s, self._busy_s = self._busy_s, 0.0
 
-    def look(self, step: int) -> None:
-        """Learn what is pending now, and how far the teachers are."""
+    def refresh(self, step: int) -> None:
+        """On every rank: update `pending` and the teachers' reported progress, with a broadcast from rank 0."""
         if self._exchange is None:
             return
-        pending = self._watch(step)
+        pending = self._track_transfers(step)
         has_grace = self.used_grace_s < GRACE_S + GRACE_SHARE * (self._now_s() - self._began_s)
         is_quick = has_grace and max(self._busy_s, self._last_busy_s) < QUICK_S
-        told = self._exchange.links().paces if self._config.wait_s else {}
-        paces = {name: data for name, data in told.items() if data != WITHDRAWN}
+        reported = self._exchange.links().paces if self._config.wait_s else {}
+        paces = {name: data for name, data in reported.items() if data != WITHDRAWN}
         is_overdue = self._now_s() - self._exchanged_s >= max(self._config.wait_s, OVERDUE_S)
         pending, self.is_quick, self._is_overdue, paces = self._ranks.broadcast_object(
             [pending, is_quick, is_overdue, paces]
@@ -119,39 +123,41 @@ class Backpressure:
         self.pending = pending
         self._clock.note_paces({name: pace for name in paces if (pace := ProgressReport.decode(paces[name]))})
 
-    def tell(self, step: int, *, is_held: bool = False, is_last: bool = False) -> None:
-        """After each update and exchange: send the site's progress to the students, if it has changed. Only a site
-        whose file lets it wait has agreed to that. Other ranks than 0 need not call it."""
-        self._watch(step)
+    def report_progress(self, step: int, *, is_held: bool = False, is_last: bool = False) -> None:
+        """Send the site's progress to its students if a report is due. Call this on rank 0 after each update and exchange.
+
+        Progress is only sent if the site's configuration sets `wait_s`, since other sites have not agreed to share it."""
+        self._track_transfers(step)
         if self._exchange is None or self._ranks.rank or not self._config.wait_s or self.is_withdrawn:
             return
-        clock, told, now_s = self._clock, self._told, self._now_s()
+        clock, reported, now_s = self._clock, self._last_report, self._now_s()
         is_due = (
-            told is None
+            reported is None
             or is_held
-            or (clock.published or 0.0, is_last) != (told.published, told.is_last)
-            or abs(clock.progress(step) - told.progress) >= told.interval / _PACES_PER_INTERVAL
-            or now_s - self._told_s >= self._config.wait_s / _PACES_PER_INTERVAL
+            or (clock.published or 0.0, is_last) != (reported.published, reported.is_last)
+            or abs(clock.progress(step) - reported.progress) >= reported.interval / _REPORTS_PER_INTERVAL
+            or now_s - self._last_report_s >= self._config.wait_s / _REPORTS_PER_INTERVAL
         )
-        if is_due and (pace := clock.pace(step, is_last=is_last)) != told:
-            self._told, self._told_s = pace, now_s
+        if is_due and (pace := clock.pace(step, is_last=is_last)) != reported:
+            self._last_report, self._last_report_s = pace, now_s
             self._exchange.send_progress_report(pace.encode())
 
     def withdraw(self, is_withdrawn: bool) -> None:
-        """After an attempt to publish: notify the students whether they would wait for checkpoints in vain. A site that
-        waits has to `tell` its pace afterwards."""
+        """After an attempt to publish, notify the students whether this site has stopped publishing, so that they do not
+        wait for it. A site that waits has to call `report_progress` afterwards."""
         if self._paced is None or self._ranks.rank or is_withdrawn == self.is_withdrawn:
             return
-        self.is_withdrawn, self._told = is_withdrawn, None
+        self.is_withdrawn, self._last_report = is_withdrawn, None
         self._paced.send_progress_report(WITHDRAWN if is_withdrawn else b"")
 
-    def _watch(self, step: int) -> list[str]:
-        """On rank 0: who is pending. This also measures how long transfers take, and what holds them up."""
+    def _track_transfers(self, step: int) -> list[str]:
+        """On rank 0, return the neighbours whose checkpoints are still being transferred or decoded. This also measures how
+        long transfers take, and whether the link or the CPU is the bottleneck."""
         if self._exchange is None or self._ranks.rank:
             return []
         links, inbox, now_s = self._exchange.links(), self._inbox(), self._now_s()
         may_lag = not self._config.wait_s and len(links.lacking) <= links.num_students // 4
-        travelling, decoding = set() if may_lag else {*links.lacking}, set()
+        in_transit, decoding = set() if may_lag else {*links.lacking}, set()
         for name, version in inbox.newest.items() if self._averages else ():
             announced = self._announced[name]
             if not announced or announced[-1][0] != version:
@@ -165,20 +171,21 @@ class Backpressure:
             if name in inbox.offers and not is_overtaken(inbox.offers[name].version, missing):
                 decoding.add(name)
             elif name in links.fetching:
-                travelling.add(name)
-        if travelling and self._seen_busy_s is not None:
+                in_transit.add(name)
+        if in_transit and self._seen_busy_s is not None:
             self._busy_s += now_s - self._seen_busy_s
-        self._seen_busy_s = now_s if travelling else None
-        passed_s, self._watched_s = now_s - self._watched_s, now_s
+        self._seen_busy_s = now_s if in_transit else None
+        passed_s, self._tracked_s = now_s - self._tracked_s, now_s
         if self._was_pending and (links.is_encoding or (decoding and not self._rounds.may_swap)):
             self._clock.host_s += passed_s
-        elif self._was_pending and travelling:
+        elif self._was_pending and in_transit:
             self._clock.link_s += passed_s
-        self._was_pending = bool(travelling or decoding)
-        return sorted(travelling | decoding)
+        self._was_pending = bool(in_transit or decoding)
+        return sorted(in_transit | decoding)
 
     def _missing_of(self, name: str, step: int) -> Version | None:
-        """A teacher's checkpoint that is nearer to the site's last exchange than to the present, unless it is loaded."""
+        """Return the teacher's announced version that belongs to the site's last exchange, if it is not loaded yet. It
+        belongs there if it differs from that exchange by at most half of the progress that the site has made since."""
         teacher, published = self._bank.teachers.get(name), self._clock.published
         if teacher is None or published is None or name in self._rounds.refused:
             return None

@@ -47,7 +47,7 @@ class BatchRouter:
         self._progress, self._stopwatch = progress, stopwatch
         self._has_teachers, self._has_own_strategies = bool(context.teachers.teachers), has_own_strategies
         self._exchanges_weights = all(each.stand_in is None for each in strategies)
-        self._are_logits_left_as_given = self._exchanges_weights and all(
+        self._skips_gathering_logits = self._exchanges_weights and all(
             each.gathers_logits or type(each).loss is Strategy.loss for each in strategies
         )
         self._passes_targets = None if self._exchanges_weights and not has_forward else False
@@ -55,7 +55,7 @@ class BatchRouter:
     def set_outputs(
         self, outputs: OutputKind | None, *, class_axis: int = -1, criterion: Criterion | None = None
     ) -> None:
-        """Say what `join` takes under these names, if that is only known at the first batch. Call it before `loss`.
+        """Set these arguments of `join` if they are only known at the first batch. Call it before `loss`.
 
         Args:
             outputs: What the model predicts.
@@ -65,39 +65,39 @@ class BatchRouter:
         Raises:
             ConfigError: No way of learning is left with such outputs.
         """
-        said = OutputSpec.of(outputs, class_axis)
+        spec = OutputSpec.of(outputs, class_axis)
         if not self._exchanges_weights:
-            if not said.are_classes or class_axis not in (-1, 1):
+            if not spec.are_classes or class_axis not in (-1, 1):
                 raise ConfigError(
                     "shared= is for classifiers, with one class for each example: exchange weights instead"
                 )
-            said = OutputSpec("classes")
+            spec = OutputSpec("classes")
         only_distils = (
             self._has_teachers and self._context.config.fixed_weight > 0 and len(self._strategies) == 1
         )
-        if said.kind == "none" and only_distils:
+        if spec.kind == "none" and only_distils:
             raise ConfigError(
                 'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
                 "averaging_share under [codistillation], or add the table [global_model]"
             )
         gate = self._context.gate
-        gate.outputs = said
+        gate.outputs = spec
         gate.criterion = (
             functools.partial(call_and_strip_metadata, criterion) if criterion else gate.criterion
         )
 
     @functools.cached_property
     def needs_validator(self) -> bool:
-        """Once the strategies are set up: whether any of them asks the site's validation."""
-        asks = self._teaching.fit or any(each.tries_weights for each in self._strategies)
-        return self._has_teachers and self._exchanges_weights and bool(asks or self._has_own_strategies)
+        """Whether any strategy uses the site's validation. Read it only after the strategies have been set up."""
+        validates = self._teaching.fit or any(each.tries_weights for each in self._strategies)
+        return self._has_teachers and self._exchanges_weights and bool(validates or self._has_own_strategies)
 
     def num_running_teachers(self, step: int) -> int:
         """How many teachers' forward passes the next update computes; the same on every rank."""
         return sum(len(each.running(step)) for each in self._strategies if isinstance(each, TeachingStrategy))
 
     def are_wanted(self, step: int) -> bool:
-        """Whether `loss` has any use for the next batch; the same on every rank."""
+        """Whether `loss` would use the next batch; the same on every rank."""
         return self.num_running_teachers(step) > 0 or any(each.wants_batch(step) for each in self._strategies)
 
     def loss(
@@ -121,7 +121,8 @@ class BatchRouter:
             raise ConfigError(
                 f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
             )
-        logits = cast("Tensor | None", strip_metadata(logits))  # from here on, `HeadLogits` pass for a tensor
+        # From here on, `HeadLogits` are typed as a tensor.
+        logits = cast("Tensor | None", strip_metadata(logits))
         labels = targets if gate.criterion else strip_metadata(targets)
         terms: list[Tensor | None] = []
         if torch.is_grad_enabled():
@@ -136,7 +137,7 @@ class BatchRouter:
                     )
                 if self._passes_targets:
                     inputs = (inputs, targets)
-                given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
+                given = logits if self._skips_gathering_logits else gather_logits(logits, keeps_head=False)
                 terms = self._terms(Batch(given, inputs, labels, strip_metadata(mask)), step)
         elif self.needs_validator and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs

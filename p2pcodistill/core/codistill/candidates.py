@@ -19,13 +19,13 @@ class Vote(IntEnum):
     """A rank's vote on the candidate for one teacher. The lowest of all ranks' votes decides."""
 
     REFUSE = -2
-    """It is not acceptable on this rank."""
+    """This rank refuses the candidate."""
     GONE = -1
-    """Its file is gone, replaced by a newer one."""
+    """The candidate's file has been deleted, because a newer one has replaced it."""
     WAIT = 0
     """There is no candidate, or it is still being decoded."""
     READY = 1
-    """It has been decoded and may be loaded."""
+    """The candidate has been decoded, and may be loaded."""
 
 
 @dataclass(slots=True)
@@ -48,7 +48,8 @@ class Candidates:
         self._settled: dict[str, Version] = {}
         self._refused: dict[
             str, CheckpointOffer
-        ] = {}  # those settled versions that may come again, with repaired files
+            # The refused versions, which may be offered again with repaired files.
+        ] = {}
 
     def version(self, teacher: str) -> Version | None:
         """The version of the candidate for `teacher`; None if there is none."""
@@ -57,12 +58,12 @@ class Candidates:
 
     @property
     def is_any_decoded(self) -> bool:
-        """Whether a candidate may soon be loaded."""
+        """Whether any candidate's decoding has ended, so that it may soon be loaded."""
         return any(candidate.reference.done() for candidate in self._candidates.values())
 
     @property
     def refused(self) -> frozenset[str]:
-        """The teachers whose last candidate was refused, and who have no other."""
+        """The teachers whose last candidate was refused, and that have no new candidate."""
         return frozenset(self._refused.keys() - self._candidates.keys())
 
     def vote(self, teacher: str) -> Vote:
@@ -74,13 +75,14 @@ class Candidates:
             self._check(teacher, candidate.reference.result())
         except FileNotFoundError:
             return Vote.GONE
-        except Exception as error:  # whatever a foreign checkpoint causes, training goes on
+        except Exception as error:  # another site's checkpoint must never end training
             candidate.refusal = error
             return Vote.REFUSE
         return Vote.READY
 
     def conclude(self, votes: Mapping[str, Vote]) -> Iterator[tuple[Candidate, Vote]]:
-        """Settle and yield the candidates that the ranks' lowest votes have decided on."""
+        """Remove and yield the candidates that have been decided. `votes` has the lowest vote of all ranks for each
+        teacher."""
         for teacher, vote in votes.items():
             if vote is not Vote.WAIT:
                 candidate = self._candidates.pop(teacher)

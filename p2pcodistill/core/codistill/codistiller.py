@@ -47,9 +47,9 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, MetricsLogged
 from p2pcodistill.errors import ConfigError
 
 POLL_S = 0.01
-"""How often a site that waits for other members looks for their contributions, at first."""
+"""The initial polling interval of a site that waits for other members."""
 _POLL_GROWTH = 1.05
-"""A wait then ends a twentieth late at most, and leaves the interpreter to the threads that it waits for."""
+"""The interval grows by this factor. A wait then ends at most 5% late, and leaves the GIL to the background threads."""
 _MAX_POLL_S = 0.1
 
 
@@ -76,19 +76,21 @@ class CoreCodistiller:
         teachers."""
         # The script's `make_teacher` may leave whole models behind as garbage.
         with contextlib.nullcontext() if given.make_teacher else without_collections():
-            self._parts = parts = CodistillerComponents(model, config, given, self.report, self.hears_stop)
+            self._parts = parts = CodistillerComponents(
+                model, config, given, self.report, self.has_stop_request
+            )
         self._collaboration, self._strategies = parts.collaboration, parts.strategies
         self._teaching = parts.teaching
         self._progress, self._stop_vote, self._ranks = parts.progress, parts.stop_vote, parts.context.ranks
         self._checks, self._start, self._stopwatch = parts.checks, parts.start, parts.stopwatch
         self.context = context = parts.context
-        """What the strategies work with."""
+        """The `Context` that the strategies get."""
         self.batches = parts.batches
-        """For trainers: what `loss` does with a batch."""
+        """For trainers: routes the batches that are passed to `loss`."""
         self.times = TimeLog(self._stopwatch, self.report, given.clock)
-        """For trainers: tells the node what the run's time goes into."""
+        """For trainers: reports the time spent on each activity to the node."""
         self.reporter = StepReporter(context, self._collaboration, self._progress, self._planned_steps)
-        """For trainers: what the node hears of the loop."""
+        """For trainers: reports the loop's steps, speed and losses to the node."""
         self.validations = self.reporter.validations
         """For trainers: the record of the site's validations."""
         has_budget = bool(self._progress.budget_tokens)
@@ -97,8 +99,8 @@ class CoreCodistiller:
                 context, self._teaching, self.validations, distils=self.distils, has_budget=has_budget
             )
         )
-        self.write_retries = WriteRetries(context.warn, self.hears_stop, given.sleep)
-        """For trainers: repeats writes that fail at the end."""
+        self.write_retries = WriteRetries(context.warn, self.has_stop_request, given.sleep)
+        """For trainers: retries writes that fail at the end of the run."""
         conclusion = self._make_conclusion()
         self.ending = Finalizer(
             context,
@@ -110,7 +112,7 @@ class CoreCodistiller:
             is_connected=self.is_connected,
             is_compared=self._is_compared,
         )
-        """For trainers: what `finish` goes through."""
+        """For trainers: selects, saves and tests the final model in `finish`."""
         self._loop_end = LoopEnd(
             parts,
             self.loop_errors,
@@ -121,7 +123,7 @@ class CoreCodistiller:
             may_only_teach=self._may_only_teach,
         )
         self._collaboration.before_replacing = self.ending.save_replaced
-        self._resuming = StateDictHandler(
+        self._state_dicts = StateDictHandler(
             given.run, self._ranks, self._collaboration, self.ending, self._strategies, given.strategies
         )
         self._note_progress()
@@ -133,14 +135,15 @@ class CoreCodistiller:
 
     @property
     def _may_only_teach(self) -> bool:
-        """Whether a `finish` without any update has no other meaning at this site."""
+        """Whether calling `finish` without any update means that this site only acts as a teacher."""
         return self.is_connected
 
     def _make_conclusion(self) -> FinalModelHandler:
         return FinalModelHandler()
 
     def __deepcopy__(self, memo: Any) -> Self:
-        """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
+        """Return the same codistiller, so that a module that holds it can be copied. The copy of the module is not trained,
+        and the connection to the node cannot be copied."""
         return self
 
     @property
@@ -250,7 +253,7 @@ class CoreCodistiller:
 
     @property
     def counts_tokens(self) -> bool:
-        """Whether `step` has been told of tokens, or `loss` has been given the logits of sequences."""
+        """Whether `step` has been passed `num_tokens`, or `loss` has been passed the logits of sequences."""
         return self._progress.counts_sequences
 
     @property
@@ -339,7 +342,7 @@ class CoreCodistiller:
 
     @contextlib.contextmanager
     def _in_call(self) -> Iterator[None]:
-        """Around each call of the script in which a model may run."""
+        """The context for each of the script's calls in which a model may run."""
         with self._parts.tensors, preserving_graph_outputs(self.context.teachers.device):
             yield
 
@@ -373,9 +376,12 @@ class CoreCodistiller:
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
         self._note_progress(is_last=is_last)
-        judge = self.context.judge
-        # If the model is sharded, a function that fails ends the job, so it must be one that runs anyway.
-        may_validate = judge.is_scripts and (self.ending.needs_validate or not judge.bank.student.is_sharded)
+        validator = self.context.judge
+        # With a sharded model, an error in `validate` ends the job. So it is only used for the learning curve if it would be
+        # called anyway.
+        may_validate = validator.is_scripts and (
+            self.ending.needs_validate or not validator.bank.student.is_sharded
+        )
         self.reporter.after_update(
             self._num_steps,
             self.exchange_s,
@@ -388,9 +394,9 @@ class CoreCodistiller:
             check.before_update()
 
     def _note_state(self) -> None:
-        """Whatever a script does once the training has ended is not the run's time."""
+        """Switch the stopwatch to the present activity. Time after the end of training is not counted for the run."""
         self._stopwatch.switch("waiting" if self.is_held else None if self._has_ended else "training")
-        self.times.tell(self._num_steps)
+        self.times.report_if_due(self._num_steps)
 
     def _planned_steps(self) -> int:
         return 0 if self.has_budget else self._progress.planned_steps
@@ -441,7 +447,7 @@ class CoreCodistiller:
         """A subclass raises ConfigError here if `method`, which reads or changes the weights, must not be called now."""
 
     def poll(self) -> None:
-        """While the site `is_held`, on every rank: look for what it waits for, once."""
+        """Check once for the data that the site is waiting for. Call it on every rank while the site `is_held`."""
         with self._in_call():
             if self.ending.is_running:
                 with self._stopwatch.doing("exchanges"):
@@ -541,7 +547,8 @@ class CoreCodistiller:
         self._loop_end.note_finish()
 
     def close_at_exit(self) -> None:
-        """For `atexit`: `close`, if the script has called `finish` or has stopped for SIGTERM, and has not failed since."""
+        """The `atexit` handler. It calls `close` if the script has called `finish` or has stopped for SIGTERM, and has not
+        raised an exception since."""
         if hasattr(sys, "last_value"):
             return
         if self._loop_end.closes_at_exit:
@@ -641,11 +648,11 @@ class CoreCodistiller:
 
     @property
     def may_take_final_mean(self) -> bool:
-        """Whether the final mean may still change the student."""
+        """Whether the final average may still change the student."""
         return self.ending.may_combine
 
-    def hears_stop(self) -> bool:
-        """Once training is over: look for the node's request to stop. This also counts as a sign of life.
+    def has_stop_request(self) -> bool:
+        """Check for a stop request after training has ended. This also serves as a heartbeat to the node.
 
         Returns:
             Whether the node or SIGTERM has asked this rank to stop.
@@ -658,7 +665,7 @@ class CoreCodistiller:
         """After `finish`, on every rank: vote on stopping further work, such as the site's own model.
 
         Returns:
-            Whether any rank `hears_stop`. `stop_requested` stays as it is, so a script still saves its finished model.
+            Whether any rank has a stop request. `stop_requested` stays as it is, so a script still saves its finished model.
         """
         return self._stop_vote.poll_after_training()
 
@@ -747,7 +754,7 @@ class CoreCodistiller:
         self._check_call("state_dict")
         self.reporter.note_state_kept()
         counts = {"num_steps": self._num_steps, "num_tokens": self.num_tokens, "exchange_s": self.exchange_s}
-        return self._resuming.save(counts | self._further_entries(), sharded=sharded)
+        return self._state_dicts.save(counts | self._extra_entries(), sharded=sharded)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state. Call it on every rank at the same point.
@@ -762,21 +769,21 @@ class CoreCodistiller:
             ValueError: This launch has already published a later step, and other sites reject older checkpoints than
                 they have.
         """
-        entries, is_same_run = self._resuming.open(state)
+        entries, is_same_run = self._state_dicts.open(state)
         self.exchange_s, self._progress.num_tokens = entries["exchange_s"], entries.get("num_tokens", 0)
         self._count_from(entries["num_steps"])
         self.reporter.note_state_kept()
-        self._load_further_entries(entries if is_same_run else {})
-        self._resuming.load(entries, is_same_run=is_same_run)
+        self._load_extra_entries(entries if is_same_run else {})
+        self._state_dicts.load(entries, is_same_run=is_same_run)
         if self._collaboration.has_start:
             self._start.stop_watching()
 
-    def _further_entries(self) -> dict[str, Any]:
-        """What a subclass adds to `state_dict`."""
+    def _extra_entries(self) -> dict[str, Any]:
+        """Return the entries that a subclass adds to `state_dict`."""
         return {}
 
-    def _load_further_entries(self, state: Mapping[str, Any]) -> None:
-        """The inverse of `_further_entries`. `state` is empty if it is from another run."""
+    def _load_extra_entries(self, state: Mapping[str, Any]) -> None:
+        """Load the entries of `_extra_entries`. `state` is empty if it is from another run."""
 
     def close(self) -> None:
         """Send what is still queued, and disconnect from the node. It is safe to call twice.

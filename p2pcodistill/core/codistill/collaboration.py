@@ -21,19 +21,22 @@ class Collaboration:
     """One rank's side of a training mode. The default methods are those of a site that trains locally only."""
 
     writes_weights = False
-    """Whether it changes the model's weights between updates, so that master copies would undo its work."""
+    """Whether the mode modifies the model's weights between updates. An optimizer's master weights would undo such
+    changes."""
     endings: Sequence[Callable[[Evaluate, int], bool | None]] = ()
-    """Each is like `Strategy.finish`. They are called before those, also if the script gives no `evaluate`."""
+    """Functions like `Strategy.finish`. They run before those of the strategies, even if the script passes no `evaluate`."""
     stop_vote: StopVote
-    """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
+    """The ranks' vote on stopping. The codistiller sets it before `setup`, and runs it before each `step`. Code that blocks
+    has to poll it."""
     attempt = TrainingAttempt()
-    """Says whose training may be built on. `setup` replaces it at a site with a node."""
+    """Decides which earlier training this launch may build on. `setup` replaces it at a site with a node."""
     has_start = False
-    """Whether the initial weights are settled, by `fix_start` or by a training checkpoint."""
+    """Whether the initial weights have been fixed, by `fix_start` or by a training checkpoint."""
     before_replacing: Callable[[int], None] = staticmethod(lambda _step: None)
-    """To be called before `step` puts the site's earlier result in place of repeated updates. The codistiller sets it."""
+    """A callback that has to run before `step` replaces repeated updates by the site's earlier result. The codistiller sets
+    it."""
     is_trained = False
-    """Whether the site has made all of its steps. The ending sets it."""
+    """Whether the site has made all of its steps. The `Finalizer` sets it."""
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         """The built-in strategies, which are called before those of the script. Raises ConfigError."""
@@ -50,26 +53,28 @@ class Collaboration:
 
     @property
     def takes_batches(self) -> bool:
-        """Whether the built-in strategies have any use for the batches that are passed to `loss`."""
+        """Whether the built-in strategies use the batches that are passed to `loss`."""
         return True
 
     def note_held_out_loss(self, loss: float | None) -> None:
-        """The student has this `loss` on held-out data, which may not be finite. None: its figure may be a score."""
+        """Record the student's validation `loss`, which may not be finite. None means that the logged value may be a metric
+        for which higher is better."""
 
     def note_stall(self) -> None:
         """The script has logged a validation loss that is higher than the one before, so it may stop soon."""
 
     def plan_steps(self, num_steps: int) -> None:
-        """The site now expects to make so many updates in all; 0 if it does not know."""
+        """Set the total number of updates that the site expects to make, or 0 if it is unknown."""
 
     def metrics(self) -> dict[str, float]:
-        """What this training mode adds to `Codistiller.metrics`. Any rank may call it alone, and it never waits."""
+        """Return this mode's entries for `Codistiller.metrics`. Any rank may call it alone, and it never blocks."""
         return {}
 
     # --- between two updates -----------------------------------------------------------------------------------------
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
-        """Send and receive what is due after an update of `num_tokens`. Returns the seconds that count as exchange."""
+        """Publish and load checkpoints as scheduled, after an update on `num_tokens` tokens. Returns the seconds spent on
+        the exchange."""
         return 0.0
 
     @property
@@ -78,45 +83,48 @@ class Collaboration:
         return False
 
     def poll(self) -> None:
-        """Called again and again while the site `is_held`."""
+        """Called repeatedly while the site `is_held`."""
 
     @property
     def progress(self) -> float | None:
-        """The share of a budget of tokens that all sites together have spent; None if they share no budget."""
+        """The fraction of the token budget that all sites together have used, or None if they share no budget."""
         return None
 
     # --- starts and restarts -----------------------------------------------------------------------------------------
 
     def fix_start(self, *, has_changed: bool) -> None:
-        """Training begins: from the model's present weights if it `has_changed` since `setup`."""
+        """Fix the initial weights. If the model `has_changed` since `setup`, its present weights become the initial ones."""
         self.has_start = True
 
     @property
     def distorts_late_start(self) -> bool:
-        """Whether initial weights that are loaded after `fix_start` give a wrong model. They count as training."""
+        """Whether loading initial weights after `fix_start` gives a wrong model, because the change would count as
+        training."""
         return False
 
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
-        """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
+        """Copy a teacher's weights into the student. Returns the step to continue from, or None if no teacher is loaded
+        yet."""
         return None
 
     @property
     def published_steps(self) -> int:
-        """The site's updates, also of earlier launches, that other sites have built on. They must not be made again."""
+        """The number of this site's updates, including those of earlier launches, that other sites already use. They must
+        not be repeated."""
         return 0
 
     @property
     def earliest_resumed_step(self) -> int:
-        """This rank cannot go back to a training checkpoint before this step."""
+        """The earliest step of a training checkpoint that this rank may resume from."""
         return 0
 
     def state_dict(self, *, sharded: bool) -> dict[str, Any]:
-        """Entries for the codistiller's state. Rank 0 may be the only one to call this."""
+        """Return this mode's entries for the codistiller's state dict. Rank 0 may be the only one to call this."""
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
-        """Continue from the codistiller's `state`, which another kind of collaboration may have saved. Unless it
-        `is_same_run`, the versions of other sites have started again."""
+        """Resume from the codistiller's `state`, which another training mode may have saved. If it is from another run, the
+        other sites' checkpoint versions in it no longer apply."""
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -127,24 +135,24 @@ class Collaboration:
 
     @property
     def is_cut_short(self) -> bool:
-        """Whether they stop before the site `is_trained`."""
+        """Whether the ranks stop before the site `is_trained`."""
         return self.stop_requested and not self.is_trained
 
     @property
     def advice_after_stop(self) -> str:
-        """On rank 0: what to add to the warning that the result of a stopped site lacks the others' last weights."""
+        """On rank 0, the text to append to the warning that a stopped site's result lacks the other sites' last weights."""
         return "the final averaging step was skipped"
 
     @property
     def has_only_repeated(self) -> bool:
-        """Whether the last update has repeated one that the other sites have built on, so that it does not count."""
+        """Whether the last update has repeated one that the other sites already use, so that it is discarded."""
         return False
 
     def teach_only(self) -> None:
-        """The site is about to finish without any update, and only offers its model."""
+        """Called if the site is about to finish without any update, and only publishes its model as a teacher."""
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
-        """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""
+        """Publish at the end of training; see `Codistiller.publish`. Returns the seconds spent on the exchange."""
         return 0.0
 
     def has_changed_since_publishing(self, step: int) -> bool:
@@ -152,13 +160,14 @@ class Collaboration:
         return False
 
     def before_finish(self) -> None:
-        """`Codistiller.finish` is about to publish."""
+        """Called before `Codistiller.finish` publishes the last weights."""
 
     def give_up(self, members: Collection[str]) -> None:
-        """On rank 0: these members, and no others, have ended without publishing their last weights."""
+        """On rank 0, set the members that have ended without publishing their last weights, so that they are not waited
+        for."""
 
     def after_finish(self) -> None:
-        """`Codistiller.finish` has run the endings."""
+        """Called after `Codistiller.finish` has run the `endings`."""
 
     def close(self) -> None:
-        """Called before the connection to the node is closed: hand over what is still being worked on."""
+        """Called before the connection to the node is closed, to flush the work that is still in progress."""

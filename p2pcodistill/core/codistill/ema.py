@@ -35,7 +35,7 @@ class MovingAverage:
         pairs = [
             ((name, theirs), own)
             for (name, theirs), own in zip(model.named_parameters(), self._module.parameters(), strict=True)
-            if own is not theirs  # frozen, and shared
+            if own is not theirs  # otherwise, it is frozen, and the copy shares it
         ]
         self._averaged = [name for (name, _), own in pairs if own.is_floating_point()]
         self._published = [own for _, own in pairs if own.is_floating_point()]
@@ -44,7 +44,7 @@ class MovingAverage:
         self._averages = [own.to(torch.promote_types(own.dtype, torch.float32)) for own in self._published]
         self._modules = list(zip(self._module.modules(), model.modules(), strict=True))
         self._buffers = {
-            f"{prefix}.{name}".lstrip("."): _AveragedBuffer(own, others, name, _in_full(buffer))
+            f"{prefix}.{name}".lstrip("."): _AveragedBuffer(own, others, name, _full_precision_copy(buffer))
             for (prefix, others), own in zip(model.named_modules(), self._module.modules(), strict=True)
             for name, buffer in others._buffers.items()
             if buffer is not None
@@ -73,18 +73,18 @@ class MovingAverage:
 
     @torch.no_grad()
     def shift(self, moved: Mapping[str, Tensor]) -> None:
-        """The model has moved by this much, which was no step of its training: so do the steps in the average."""
+        """Add `moved` to the average, after the model's weights were changed by that amount outside of an optimizer step."""
         own_name = own_names(self._model)
         for name, average in zip(self._averaged, self._averages, strict=True):
             if own_name(name) in moved:
                 average += moved[own_name(name)].to(average)
 
     def restart(self) -> None:
-        """Begin anew with the next update: the model has been replaced, and earlier steps belong to another."""
+        """Restart the average at the next update, because the model's weights have been replaced."""
         self._num_steps = 0
 
     def part(self) -> ModelPart:
-        """What travels of `model`."""
+        """Return the exchanged part of the averaged model."""
         self.model()
         return self._copy
 
@@ -130,7 +130,7 @@ class MovingAverage:
 
 @dataclass(frozen=True, slots=True)
 class _AveragedBuffer:
-    """A buffer of the published module (`own`) and of the model (`others`), and the average of its values."""
+    """A buffer of the averaged copy (`own`) and of the original model (`others`), and the average of its values."""
 
     own: nn.Module
     others: nn.Module
@@ -145,6 +145,6 @@ class _AveragedBuffer:
         self.average.copy_(torch.where(self.average == source, source, moved))
 
 
-def _in_full(tensor: Tensor) -> Tensor:
+def _full_precision_copy(tensor: Tensor) -> Tensor:
     """A separate copy, in float32 if the tensor is in half precision."""
     return tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)

@@ -31,8 +31,8 @@ NO_VERSION = Version(2**63 - 1, 2**63 - 1)
 
 
 class ExchangeInbox(NamedTuple):
-    """What has arrived from the node: the newest complete checkpoint (*offer*) of each teacher, and whether to stop
-    early.
+    """The data that the ranks have received from the node: the newest complete checkpoint (*offer*) of each teacher, and
+    whether to stop early.
 
     `announced` is the newest version that each teacher is known to have. It may be newer than the offered one, and still
     be downloading. `known_ages_s` has the seconds since versions were announced, if that was before this launch.
@@ -66,22 +66,22 @@ class LinkStatus(NamedTuple):
     paces: Mapping[str, bytes] = MappingProxyType({})
     """Each teacher's last progress report; see `send_progress_report`."""
     lacking: Sequence[str] = ()
-    """The students that this site's last checkpoint has yet to reach."""
+    """The students that have not yet received this site's last checkpoint."""
     fetching: Sequence[str] = ()
     """The teachers from which this site is downloading a checkpoint."""
     num_students: int = 0
     is_encoding: bool = False
-    """Whether the students lack that checkpoint because its frames are still being made."""
+    """Whether the students lack that checkpoint because its frames are still being encoded."""
 
 
 class Exchange(Protocol):
     """The connection of a site's ranks to its neighbours. No method blocks on the network."""
 
     def publish(self, snapshot: Snapshot, /) -> object:
-        """Rank 0: hand over a snapshot to be encoded and sent. Never blocks."""
+        """Rank 0: enqueue a snapshot to be encoded and sent. Never blocks."""
 
     def inbox(self) -> ExchangeInbox:
-        """Rank 0: what has arrived so far. Empty on other ranks."""
+        """Rank 0: return the data that has arrived so far. The inbox is empty on other ranks."""
 
     def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         """Every rank: read and decode a checkpoint without blocking the training thread.
@@ -91,13 +91,13 @@ class Exchange(Protocol):
         """
 
     def forget(self, teacher: str) -> None:
-        """Free what the frames of `teacher` have decoded to."""
+        """Free the decoded tensors of `teacher`."""
 
     def report(self, event: Event) -> None:
-        """Rank 0: pass an event on. Other ranks drop it. Never blocks."""
+        """Rank 0: send an event to the node. Other ranks drop it. Never blocks."""
 
     def close(self) -> None:
-        """Deliver everything published and reported, then end. Safe to call twice."""
+        """Flush all published checkpoints and reported events, and disconnect. Safe to call twice."""
 
 
 @runtime_checkable
@@ -133,14 +133,15 @@ class AttemptExchange(Protocol):
         attempts."""
 
     def doubt(self, teachers: Collection[str]) -> None:
-        """Rank 0: from now on, the inbox leaves out the unfinished checkpoints of these `teachers`, until they are known
-        to run the attempt that made them."""
+        """Rank 0: from now on, the inbox omits the checkpoints of these `teachers` from unfinished attempts, until the
+        teacher is known to be still running that attempt."""
 
     def report_earlier_training(self, *, was_interrupted: bool) -> None:
         """Rank 0: report `EarlierTrainingAhead` once, as soon as a teacher is known to hold the site's earlier training."""
 
     def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
-        """Rank 0, before anything is published: training is under way. Only the first call has an effect."""
+        """Rank 0, before anything is published: record that the attempt `number` is running. Only the first call has an
+        effect."""
 
 
 @runtime_checkable
@@ -148,7 +149,7 @@ class TotalsExchange(Protocol):
     """An exchange whose node keeps totals of the run across restarts."""
 
     totals: RunTotals | None
-    """Rank 0: the node's newest. None on other ranks."""
+    """Rank 0: the latest totals from the node. None on other ranks."""
 
 
 @runtime_checkable
@@ -156,10 +157,11 @@ class InitialWeightsExchange(Protocol):
     """An exchange that avoids transferring initial weights that both sites already have."""
 
     start_path: Path | None
-    """Where rank 0 keeps them; None: in memory."""
+    """The file in which rank 0 stores the initial weights, or None to keep them in memory."""
 
     def hold_start(self, start: InitialKeyframe | None) -> None:
-        """Rank 0: the teachers' initial weights are compared with these. Only the first call has an effect."""
+        """Rank 0: set the initial weights with which those of the teachers are compared. Only the first call has an
+        effect."""
 
     def begin_with(self, start: InitialKeyframe, run_steps: float, *, is_awaited: bool) -> None:
         """Rank 0, before anything is published: the first checkpoint is sent as a difference from `start`. If it
@@ -171,20 +173,21 @@ class SeriesExchange(Exchange, Protocol):
     """An exchange that transfers large teachers in fragments. On any other, they are sent in one piece."""
 
     def publish(self, checkpoint: Snapshot | Series[Any], /) -> int | None:
-        """Rank 0: also takes a checkpoint with many fragments. Returns the number of an older one that is skipped for it."""
+        """Rank 0: also accepts a checkpoint in many fragments. Returns the number of an older one that is dropped in its
+        favour, if any."""
 
     def cut_oversized(self) -> None:
         """Rank 0, before anything is published: snapshots are sent in fragments if their keyframe would be too large."""
 
     def release(self, teacher: str) -> None:
-        """Every rank, once all are done with the last reference of `teacher`: it may change before the next offer is
-        prepared, so that fragments are decoded as they arrive. Never blocks."""
+        """Every rank, once all ranks have stopped using the last decoded checkpoint of `teacher`: allow it to be overwritten
+        before the next offer is prepared, so that fragments are decoded as they arrive. Never blocks."""
 
     def follow_teachers(self, fragments: TeacherFragments) -> None:
-        """Every rank, before anything is prepared: these teachers may arrive as series."""
+        """Every rank, before anything is prepared: declare the teachers whose checkpoints may arrive in fragments."""
 
     def after_close(self, call: Callable[[], None]) -> None:
-        """Make `call` when nothing is encoded or decoded any more."""
+        """Register `call` to run after `close` has ended all encoding and decoding."""
 
 
 class MemberExchange(Exchange, Protocol):
@@ -198,22 +201,22 @@ class MemberExchange(Exchange, Protocol):
         """Where rank 0 may keep temporary files. None in a simulation, which has neither files nor threads."""
 
     def last_sent(self) -> Reference | None:
-        """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
-        been offered; the next snapshot updates the result in place."""
+        """Rank 0: return the decoded tensors of this site's newest frame. Only call this once the last published snapshot
+        has been offered; the next snapshot updates the result in place."""
 
     def publish(self, checkpoint: Snapshot | Series[Any], /) -> object:
         """Rank 0: also takes a checkpoint with many fragments."""
 
     def continue_chain(self, site: str) -> None:
-        """Rank 0, before anything is published, and once the offer of this very `site` has been decoded: let the first frame
-        build on that offer instead of being a keyframe, as far as that is sound."""
+        """Rank 0, before anything is published, and once the offer of this site itself (`site`) has been decoded: encode the
+        first frame as a delta from that offer instead of a keyframe, where that is safe."""
 
     def follow_with(self, make_follower: Callable[..., ChainDecoder]) -> None:
         """Before anything is published or prepared: rank 0 alone decodes each member's chains, with
         `make_follower(max_bytes=...)`. All chains stay as they were signed, so that members can pass them on."""
 
     def after_close(self, call: Callable[[], None]) -> None:
-        """Make `call` when nothing is encoded or decoded any more."""
+        """Register `call` to run after `close` has ended all encoding and decoding."""
 
     # --- logs, on rank 0: see `checkpoint.log` -------------------------------------------------------------------------
 
@@ -226,11 +229,11 @@ class MemberExchange(Exchange, Protocol):
         files: Sequence[ChainFile],
         take: Callable[[ChainFile, memoryview], None],
     ) -> Future[None]:
-        """Give the bytes of some `files` of an offer to `take`, on the decoding thread. The future raises what that raises,
-        and OSError. Frames that are refused are fetched again."""
+        """Call `take` with the bytes of each of these `files` of an offer, on the decoding thread. The future raises the
+        exceptions of `take`, and OSError. Frames that are refused are fetched again."""
 
     def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
-        """Write a checkpoint of the logs for the node. It replaces one that still waits for its turn."""
+        """Write a checkpoint of the logs for the node. It replaces an earlier one that is still queued."""
 
     def want_checkpoint(self, needed: LogCoverage) -> None:
         """Let the node search its neighbours, for some seconds, for a checkpoint that covers this much of the logs."""

@@ -26,13 +26,14 @@ from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried
 from p2pcodistill.core.validation.metric_mode import SAME_FIGURE
 
-Gives: TypeAlias = Literal["loss", "score", "nothing"]
+MetricKind: TypeAlias = Literal["loss", "score", "nothing"]
 
 
 def choose_evaluator(
-    evaluate: Gives, validate: Gives, *, is_auto: bool, advice: str
+    evaluate: MetricKind, validate: MetricKind, *, is_auto: bool, advice: str
 ) -> tuple[Literal["evaluate", "validate"] | None, str]:
-    """Which function chooses the final weights: that of `finish`, or that of `join`. If neither, this says why."""
+    """Return which function selects the final weights: the `evaluate` of `finish`, or the `validate` of `join`. If neither
+    can, return None and the reason."""
     if evaluate == "loss":
         return "evaluate", ""
     if validate == "loss" and is_auto:
@@ -45,33 +46,36 @@ def choose_evaluator(
 
 
 class FinalModelHandler:
-    """Hooks that save and test the kept model, which is in the module when they are called. The core's do nothing."""
+    """Hooks that save and test the kept model, which is in the module when they are called. The defaults do nothing."""
 
     only_tests = False
     """Whether the site has trained nothing, so that there is nothing to choose or publish."""
     needs_others = False
-    """Whether `test` exchanges models with other sites, which another start has to make up for after a stop."""
+    """Whether `test` exchanges models with other sites. After a stop, a restart then has to complete that exchange."""
 
     def note_update(self) -> None:
-        """The model now has an update that is in no file."""
+        """Record that the model has an update that has not been saved yet."""
 
     def recall(self, step: int) -> bool:
-        """Load the weights that an interrupted ending has chosen after this step, and return whether there are any."""
+        """Load the weights that an interrupted finalization has selected after this step. Returns whether there are any."""
         return False
 
     def restore(self, step: int) -> bool:
-        """Load the result if the run has finished before and this launch has only repeated it, and return whether it has."""
+        """Load the saved result if the run has finished before and this launch has only repeated it. Returns whether it was
+        loaded."""
         return False
 
     def save_after_error(self, step: int, error: str) -> None:
-        """Without any collective: save the updates that are in no file, since an exception of the type `error` keeps
-        them out of the result."""
+        """Save the weights if they have unsaved updates, which an exception of the type `error` keeps out of the result.
+        This uses no collective."""
 
     def save_after_stop(self, step: int, *, is_checkpointed: bool) -> None:
-        """On every rank: the same for a stop, unless rank 0 has taken a training checkpoint since the last update."""
+        """On every rank, save the unsaved updates after a stop request, unless rank 0 has taken a training checkpoint since
+        the last update."""
 
     def save_replaced(self, step: int) -> None:
-        """On every rank: the same before an earlier result takes their place. `recall` and `restore` do it themselves."""
+        """On every rank, save the unsaved updates before an earlier result replaces them. `recall` and `restore` do that
+        themselves."""
 
     def diverged(self) -> list[str]:
         """On rank 0: the members that are known to have ended without last weights."""
@@ -82,12 +86,14 @@ class FinalModelHandler:
         return False
 
     def write(self, step: int, *, has_changed: bool, is_partial: bool) -> bool:
-        """Returns whether there is a file now. If the ending `has_changed` the weights, earlier files differ. If it
-        `is_partial`, a stop has kept the model from taking in the others' last weights."""
+        """Save the kept model, and return whether its file exists now.
+
+        `has_changed` means that the finalization has changed the weights, so that earlier files differ. `is_partial` means
+        that a stop request came before the other sites' last weights were included."""
         return False
 
     def test(self, step: int) -> Iterator[None]:
-        """Yields on all ranks whenever it waits for other sites."""
+        """Evaluate the kept model. This generator yields on all ranks whenever it waits for other sites."""
         yield from ()
 
 
@@ -106,52 +112,53 @@ class Finalizer:
         is_connected: bool,
         is_compared: bool,
     ) -> None:
-        self._context, self._judge, self._collaboration = context, context.judge, collaboration
+        self._context, self._validator, self._collaboration = context, context.judge, collaboration
         self._validations, self._publish, self._is_connected = validations, publish, is_connected
         self._is_auto = context.config.averaging_share == "auto"
         self._combiners = [*collaboration.endings, *(each.finish for each in strategies if each.has_ending)]
-        self._unjudged = [each.finish_unjudged for each in strategies if each.has_ending]
+        self._unvalidated_finishers = [each.finish_unjudged for each in strategies if each.has_ending]
         self._averages = any(each.has_ending and each.tries_weights for each in strategies)
         self._running: Iterator[None] | None = None
         self._conclusion, self._is_compared = conclusion, is_compared
         self._is_unpublished = self._has_trainer = self._has_changed = self._has_updated = False
         self._is_checkpointed = False
-        self._ended_step: int | None = None  # a restart from its weights does not choose again
+        self._ended_step: int | None = None  # a restart from this step does not select again
         self._concluded_step: int | None = None
-        self._state = self._told = RunState.NEW
-        self._is_open = (
-            False  # whether the script has trained, or has declared steps, and has yet to leave its loop
-        )
-        self._tell: Callable[[RunState], None] = lambda _: None
+        self._state = self._reported_state = RunState.NEW
+        self._is_in_loop = False  # whether the script has trained or declared steps, and is still in its loop
+        self._listener: Callable[[RunState], None] = lambda _: None
 
-    def subscribe_to_states(self, tell: Callable[[RunState], None]) -> None:
-        """Call `tell` with the state in which an exit would leave the run, now and whenever that changes."""
-        self._tell = tell
-        tell(self._told)
+    def subscribe_to_states(self, listener: Callable[[RunState], None]) -> None:
+        """Call `listener` with the state in which an exit would leave the run, now and whenever that changes."""
+        self._listener = listener
+        listener(self._reported_state)
 
     def note_progress(self, step: int, done_share: float | None, *, is_last: bool = False) -> None:
-        """The site has made `step` updates, which is so much of the planned length, if that is known."""
-        self._is_open = step > 0 or done_share == 0
+        """Record that the site has made `step` updates, which are `done_share` of the planned length, if that is known."""
+        self._is_in_loop = step > 0 or done_share == 0
         self._enter(after_step(done_share, is_last=is_last))
 
     def note_update(self) -> None:
-        """This launch has trained, so a file of an earlier one is not its result, even after the same step."""
+        """Record an update of this launch. An earlier launch's file is then not its result, even if it is of the same
+        step."""
         self._has_updated, self._is_checkpointed = True, False
         self._conclusion.note_update()
 
     def leave_loop(self, *, has_failed: bool = False) -> None:
-        """The script makes no more updates."""
+        """Record that the script makes no more updates."""
         state = after_loop(self._state, is_stopped=self._collaboration.stop_requested, has_failed=has_failed)
-        self._is_open = state is RunState.BEGUN
+        self._is_in_loop = state is RunState.BEGUN
         self._enter(state)
 
     def _enter(self, state: RunState) -> None:
         self._state = state
         self._collaboration.is_trained = state in (RunState.TRAINED, RunState.FINISHED)
-        told = state if state is RunState.FINISHED else RunState.BEGUN if self._is_open else RunState.TRAINED
-        if told is not self._told:
-            self._told = told
-            self._tell(told)
+        reported = (
+            state if state is RunState.FINISHED else RunState.BEGUN if self._is_in_loop else RunState.TRAINED
+        )
+        if reported is not self._reported_state:
+            self._reported_state = reported
+            self._listener(reported)
 
     def save_after_error(self, step: int, error: str) -> None:
         """See `FinalModelHandler`."""
@@ -165,7 +172,7 @@ class Finalizer:
 
     @property
     def is_cut_short(self) -> bool:
-        """Whether a stop has ended the training before its time, so that there is no result."""
+        """Whether a stop request has ended the training early, so that there is no result."""
         return self._collaboration.is_cut_short
 
     @property
@@ -175,10 +182,12 @@ class Finalizer:
 
     @property
     def is_over(self) -> bool:
-        """Whether the run needs no restart: it was not stopped, or only when nothing was left but to wait for a final
+        """Whether the run needs no restart. That is so if it was not stopped, or only while it waited for a final
         average."""
-        owes = self._conclusion.needs_others or (self._combiners and self._collaboration.endings)
-        return not self._collaboration.stop_requested or (self._concluded_step is not None and not owes)
+        has_work_left = self._conclusion.needs_others or (self._combiners and self._collaboration.endings)
+        return not self._collaboration.stop_requested or (
+            self._concluded_step is not None and not has_work_left
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Entries for the codistiller's state."""
@@ -191,17 +200,17 @@ class Finalizer:
 
     @property
     def is_compared(self) -> bool:
-        """Whether a verdict will rest on the last validation."""
+        """Whether the report's verdict will be based on the last validation."""
         return self._is_compared
 
     @property
     def has_changed(self) -> bool:
-        """Whether the ending has given the model other weights."""
+        """Whether the finalization has changed the model's weights."""
         return self._has_changed
 
     @property
     def is_running(self) -> bool:
-        """Whether there is more to `poll` for."""
+        """Whether the finalization has begun, and needs further calls of `poll`."""
         return self._running is not None
 
     @property
@@ -211,19 +220,20 @@ class Finalizer:
 
     @property
     def needs_validate(self) -> bool:
-        """Whether the `validate` of `join` runs in any case. A function that has never run must not get the chance to
-        fail just before the script saves its model."""
+        """Whether the run needs the `validate` of `join` anyway. Otherwise, it is not called at the end either: an untested
+        function could raise just before the script saves its model."""
         return (
             self._context.fit is not None or self._is_auto or self.is_compared or self._validations.has_curve
         )
 
     def teach_only(self) -> None:
-        """Before `begin`: the model is a finished one, so nothing of the others goes into it."""
+        """Call this before `begin` if the site only acts as a teacher. No other site's weights are then merged into its
+        model."""
         self._combiners.clear()
         self._collaboration.teach_only()
 
     def begin(self, evaluate: Evaluate, step: int, *, has_trainer: bool, has_script: bool = True) -> None:
-        """End after `step` updates; see `Codistiller.finish`. `poll` does the work."""
+        """Start the finalization after `step` updates; see `Codistiller.finish`. `poll` does the work."""
         self._has_trainer = has_trainer
         self.leave_loop()
         self._running = (
@@ -233,13 +243,14 @@ class Finalizer:
         )
 
     def conclude(self, step: int, *, has_changed: bool = False) -> None:
-        """A trainer has saved the kept model, and `has_changed` the module if that was another. `poll` does the rest."""
+        """Continue after a trainer has saved the kept model. `has_changed` means that the trainer has loaded other weights
+        into the module for that. `poll` does the remaining work."""
         self._has_trainer = True
         self._is_unpublished |= has_changed
         self._running = self._conclude(step)
 
     def poll(self) -> None:
-        """Go on until the ending has to wait for other sites."""
+        """Run the finalization until it is complete, or has to wait for other sites."""
         while self._running is not None:
             if next(self._running, True):
                 self._running = None
@@ -250,7 +261,7 @@ class Finalizer:
         collaboration = self._collaboration
         may_recall = self._concluded_step is None and not collaboration.stop_requested
         is_recalled = may_recall and self._conclusion.recall(step)
-        # A trainer that has made no update has resumed with its result, in its own form.
+        # A trainer that has made no update has already loaded the result, from its own checkpoint.
         may_restore = may_recall and has_script and (self._has_updated or not self._has_trainer)
         if may_restore and not (is_recalled or collaboration.endings):
             is_recalled = self._conclusion.restore(step)
@@ -259,11 +270,11 @@ class Finalizer:
         if self._ended_step == step and not collaboration.endings:
             self._combiners.clear()
         evaluate, logged, is_renewed = given, None, False
-        if is_judged := self._is_connected and not collaboration.stop_requested:
+        if may_validate := self._is_connected and not collaboration.stop_requested:
             evaluate = self._choose_evaluator(given, step)
             logged = self._logged_at_end(step)
-            is_unjudged = evaluate is unmeasured and bool(self._combiners) and not collaboration.endings
-            if is_renewed := is_unjudged and sum(finish() for finish in self._unjudged) > 0:
+            is_unvalidated = evaluate is unmeasured and bool(self._combiners) and not collaboration.endings
+            if is_renewed := is_unvalidated and sum(finish() for finish in self._unvalidated_finishers) > 0:
                 self._note_final(step)
         if collaboration.has_only_repeated and not collaboration.stop_requested:
             self._conclusion.save_replaced(step)
@@ -275,7 +286,7 @@ class Finalizer:
                 collaboration.give_up(self._conclusion.diverged())
                 yield
             if may_restore and collaboration.endings and not collaboration.stop_requested:
-                self._conclusion.restore(step)  # for the tensors that are the site's own
+                self._conclusion.restore(step)  # restores the site's local tensors
             if has_script:
                 collaboration.after_finish()
         if self.is_cut_short:
@@ -284,7 +295,9 @@ class Finalizer:
         has_chosen = self._averages and evaluate is not unmeasured and not self._combiners
         if not collaboration.endings and (has_changed or has_chosen):
             self._ended_step, self._is_unpublished = step, bool(has_changed)
-        if is_judged and (has_changed or is_renewed or (logged is None and not collaboration.stop_requested)):
+        if may_validate and (
+            has_changed or is_renewed or (logged is None and not collaboration.stop_requested)
+        ):
             self._record(given if has_changed or is_recalled or is_renewed else unmeasured, logged, step)
         if not self._has_trainer:
             yield from self._conclude(step)
@@ -306,11 +319,11 @@ class Finalizer:
         is_partial = collaboration.stop_requested and bool(self._combiners)
         may_keep_earlier = is_partial and not self._has_updated
         if may_keep_earlier and self._context.ranks.broadcast_object(self._conclusion.is_written(step)):
-            return  # that one may have the others' last weights
+            return  # the earlier file may include the other sites' last weights
         has_changed = self._has_changed and not self._has_trainer
         has_file = self._conclusion.write(step, has_changed=has_changed, is_partial=is_partial)
         if collaboration.stop_requested and self.needs_validate and not self._validations.is_current(step):
-            self.record_by(unmeasured, step)  # only now, as the time may run out
+            self.record_by(unmeasured, step)  # after saving, as the grace period may end
         if has_file or self._has_trainer or collaboration.endings:
             self._validations.fix_result(step, is_scripts=not self._has_trainer)
         if is_partial and (self._averages or collaboration.endings) and self._context.ranks.rank == 0:
@@ -328,34 +341,40 @@ class Finalizer:
         self._enter(RunState.FINISHED)
 
     def _choose_evaluator(self, given: Evaluate, step: int) -> Evaluate:
-        judge = self._judge
+        validator = self._validator
         if self.needs_validate:
-            judge.directions.check_function()
+            validator.directions.check_function()
         evaluate = self.checked(given) if self._combiners or self.is_compared else given
         choice, why = choose_evaluator(
             "nothing" if given is unmeasured else "score" if evaluate is unmeasured else "loss",
-            "loss" if judge.is_scripts and judge.is_available else "score" if judge.has_score else "nothing",
+            "loss"
+            if validator.is_scripts and validator.is_available
+            else "score"
+            if validator.has_score
+            else "nothing",
             is_auto=self._is_auto,
-            advice=judge.advice,
+            advice=validator.advice,
         )
         if choice is None and self._averages and self._combiners:
             self._context.report(FinalMeanTried(step, [], None, None, False, why, is_skipped=True))
         return self.validation_loss if choice == "validate" else evaluate
 
     def checked(self, evaluate: Evaluate) -> Evaluate:
-        """`evaluate`, or `unmeasured` if it returns a metric for which higher is better."""
+        """Return `evaluate`, or `unmeasured` if `evaluate` gives a metric for which higher is better."""
         return (
-            unmeasured if evaluate is unmeasured else self._judge.directions.checked(evaluate) or unmeasured
+            unmeasured
+            if evaluate is unmeasured
+            else self._validator.directions.checked(evaluate) or unmeasured
         )
 
     def validation_loss(self) -> float:
-        """What the site's validation gives the model as it is now."""
-        with self._judge.asking(None):
-            return self._judge.loss()
+        """Return the validation loss of the model's present weights."""
+        with self._validator.asking(None):
+            return self._validator.loss()
 
     def combine(self, evaluate: Evaluate, step: int) -> bool | None:
-        """Take the global model or try the final mean, and run the endings of the script's strategies. Returns whether
-        these have changed the model, or None while they wait."""
+        """Load the global model or try the final average, and call `finish` of the script's strategies. Returns whether
+        these have changed the model, or None while they wait for other sites."""
         if not self._combiners:
             return False
         while self.may_combine:
@@ -370,31 +389,32 @@ class Finalizer:
 
     # --- the final loss ----------------------------------------------------------------------------------------------
 
-    def _figure_of_validate(self) -> float | None:
-        if not (self._judge.is_scripts and self.needs_validate):
+    def _run_validate(self) -> float | None:
+        if not (self._validator.is_scripts and self.needs_validate):
             return None
-        with self._judge.asking(None):
-            return self._judge.figure()
+        with self._validator.asking(None):
+            return self._validator.figure()
 
     def _logged_at_end(self, step: int) -> Evaluated | None:
-        """What the script has logged for the weights as they are now, beside the figure of `validate` if that matters."""
+        """Return the validation that the script has logged for the present weights. If the two have to be compared, its
+        `validate_loss` is the result of `validate`."""
         own = self._validations.settle(step)
-        if not (self._combiners or (self._judge.is_scripts and self.needs_validate)):
-            return None  # nothing depends on it, so the ranks need not meet
+        if not (self._combiners or (self._validator.is_scripts and self.needs_validate)):
+            return None  # nothing depends on it, so skip the collective
         loss = self._context.ranks.broadcast_object(own.val_loss if own and own.is_logged else None)
         if loss is None:
             return None
-        figure = self._figure_of_validate() if self._combiners or self.is_compared else None
+        figure = self._run_validate() if self._combiners or self.is_compared else None
         logged = replace(own or Evaluated(step, loss, 0.0), validate_loss=figure)
-        if self.is_compared and figure is not None and not _is_of_validate(logged):
-            self._validations.add(logged)  # the other run may end with a figure of `validate`
+        if self.is_compared and figure is not None and not _matches_validate(logged):
+            self._validations.add(logged)  # the baseline may end with a result of `validate`
         return logged
 
     def _record(self, given: Evaluate, logged: Evaluated | None, step: int) -> None:
-        """Validate the final weights: by `validate`, unless the `given` function is more like what the script has
-        `logged` before they changed."""
-        is_other_kind = logged is not None and not _is_of_validate(logged)
-        figure = None if is_other_kind and given is not unmeasured else self._figure_of_validate()
+        """Validate the final weights, and record the result. This uses `validate`, unless there is a `given` function and
+        the loss that the script has `logged` for the earlier weights differs from that of `validate`."""
+        is_other_kind = logged is not None and not _matches_validate(logged)
+        figure = None if is_other_kind and given is not unmeasured else self._run_validate()
         if figure is None:
             if self.has_changed:
                 self.record_by(given, step)
@@ -405,23 +425,26 @@ class Finalizer:
             Evaluated(step, figure, 0.0, {}, num_rows, is_logged=False, validate_loss=figure)
         )
         if is_other_kind and not (self._has_trainer or self._collaboration.endings):
-            self._judge.warn(
+            self._validator.warn(
                 "finish() has changed the weights since the script logged its val_loss, so the final loss is that of "
                 "validate=: save the model after finish(), and log your own figures there"
             )
 
     def record_by(self, evaluate: Evaluate, step: int) -> None:
-        """The weights have changed: record what `evaluate` gives them, or else `validate`, unless a trainer is about to.
-        A failure only loses that metric. In a sharded model, it would end the job, so no new function is tried there."""
-        judge, is_given = self._judge, evaluate is not unmeasured
-        may_try = not (judge.bank.student.is_sharded and (self._collaboration.endings or not is_given))
-        if may_try and (is_given or judge.is_scripts) and not self._has_trainer:
-            with judge.asking(None):
-                figure = judge.try_evaluate(evaluate) if is_given else judge.try_function()
+        """Validate the changed weights with `evaluate`, or else with `validate`, and record the result, unless a trainer is
+        about to do that.
+
+        An error in the function only loses that metric. With a sharded model, it would end the job, so no untested function
+        is called there."""
+        validator, is_given = self._validator, evaluate is not unmeasured
+        may_try = not (validator.bank.student.is_sharded and (self._collaboration.endings or not is_given))
+        if may_try and (is_given or validator.is_scripts) and not self._has_trainer:
+            with validator.asking(None):
+                figure = validator.try_evaluate(evaluate) if is_given else validator.try_function()
             if figure is not None and not math.isnan(figure):
                 self._validations.add(Evaluated(step, figure, 0.0, is_logged=False))
 
 
-def _is_of_validate(logged: Evaluated) -> bool:
+def _matches_validate(logged: Evaluated) -> bool:
     figure = logged.validate_loss
     return figure is not None and math.isclose(logged.val_loss, figure, rel_tol=SAME_FIGURE)

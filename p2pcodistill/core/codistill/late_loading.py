@@ -26,8 +26,8 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.errors import ConfigError
 
 _NUM_SAMPLES = 16
-_ROUNDING = 1e-2
-"""A number that differs by less than this share may only have been cast, or perturbed and restored."""
+_RTOL = 1e-2
+"""A weight that differs by less than this relative tolerance may only have been cast, or perturbed and restored."""
 
 
 class InitialWeightsTracker:
@@ -42,19 +42,20 @@ class InitialWeightsTracker:
         self._late = None if part is None else LateLoadDetector(part)
 
     def before_poll(self) -> None:
-        """A site that waits before its first update begins from its present weights."""
+        """If the site waits before its first update, fix its present weights as the initial weights."""
         if self._late is not None and not self._collaboration.has_start:
             self._collaboration.fix_start(has_changed=self._ranks.min_max(self._late.have_changed())[1] > 0)
 
     def after_wait(self) -> None:
-        """What the site has written meanwhile is no load."""
+        """Restart the detection after a wait, because the library's own writes do not count as loading a checkpoint."""
         if self.stop_watching():
             self._late = LateLoadDetector(self._context.teachers.student)
 
     def after_update(self) -> None:
-        """The start is what the model held before the first update, unless the other sites have been sent another one.
+        """Fix the weights from before the first update as the initial weights, unless others have been fixed already.
 
-        Raises ConfigError if the global model would then be wrong.
+        If the script has changed the weights after they were fixed, this warns, or raises ConfigError if the global model
+        would be wrong.
         """
         if (late := self.stop_watching()) is None:
             return
@@ -72,7 +73,7 @@ class InitialWeightsTracker:
             self._context.warn(why)
 
     def stop_watching(self) -> LateLoadDetector | None:
-        """Returns what has watched the weights until now, if anything has."""
+        """Remove the hooks, and return the detector that was active, if any."""
         late, self._late = self._late, None
         if late is not None:
             late.close()
@@ -87,16 +88,16 @@ class LateLoadDetector:
         self._weights = self._find()
         readable = self._readable()
         self._checksums, self._samples = _checksums_of(readable), self._sample(readable)
-        self._has_looked = False
+        self._has_checked = False
         self.copies: dict[str, Tensor] = {}
         """The weights from before the first update, on the host; empty unless they had changed."""
         self.were_replaced = False
-        """Whether most numbers had changed by then, as they do when another model is loaded."""
+        """Whether most of the sampled values had changed by then, as they do when another model is loaded."""
         watch = weakref.ref(self)  # the weights must not keep the copies alive
 
         def on_gradient(_: Tensor) -> None:
-            if not is_capturing() and (late := watch()) and not late._has_looked:
-                late._look(late._weights)
+            if not is_capturing() and (late := watch()) and not late._has_checked:
+                late._detect_load(late._weights)
 
         self._hooks = [
             weight.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
@@ -112,7 +113,7 @@ class LateLoadDetector:
             hook.remove()
 
     def have_changed(self) -> bool:
-        """Outside of an update: whether the model has other weights by now."""
+        """Whether the weights have changed since this detector was created. Do not call it during an update."""
         self._weights = self._find()
         return _checksums_of(self._readable()) != self._checksums
 
@@ -132,44 +133,46 @@ class LateLoadDetector:
             own.copy_(copy)
 
     def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
-        """Called before and after the step of any optimizer. What the step itself does is no load."""
+        """Called before and after the step of any optimizer. The step's own changes do not count as loading a checkpoint."""
         updated = {id(weight) for group in optimizer.param_groups for weight in group["params"]}
         known = {*map(id, self._weights.values())}
         if (updated - known).intersection(map(id, self._part.module.parameters())):
             self._weights = self._find()  # loading may have assigned new parameters
-            self._has_looked &= known == {*map(id, self._weights.values())}
+            self._has_checked &= known == {*map(id, self._weights.values())}
         names = [name for name, weight in self._weights.items() if id(weight) in updated]
         if names and is_done:
             self._samples = self._sample(self._readable())
         elif names:
-            self._look(names)
+            self._detect_load(names)
 
-    def _look(self, names: Collection[str]) -> None:
-        """At first, any change counts. Later, as after a trial step, most numbers of these weights have to differ."""
+    def _detect_load(self, names: Collection[str]) -> None:
+        """Copy the weights if the script has loaded others. At the first check, any change counts. At later ones, such as
+        after a trial step, most sampled values of the weights in `names` have to differ."""
         samples = self._sample(readable := self._readable())
         now, before = (
             torch.cat([each.get(name, samples[name]) for name in names]) for each in (samples, self._samples)
         )
-        is_replaced = bool(2 * (~now.isclose(before, rtol=_ROUNDING)).sum() > now.count_nonzero())
-        if is_replaced or (not self._has_looked and _checksums_of(readable) != self._checksums):
+        is_replaced = bool(2 * (~now.isclose(before, rtol=_RTOL)).sum() > now.count_nonzero())
+        if is_replaced or (not self._has_checked and _checksums_of(readable) != self._checksums):
             self.copies = {name: own.to("cpu", copy=True) for name, own in self._local().items()}
         self.were_replaced |= is_replaced
         self._samples = samples
-        self._has_looked = True
+        self._has_checked = True
 
     def _find(self) -> dict[str, Tensor]:
-        travelling = self._part.names
+        exchanged = self._part.names
         return {
             name: weight
             for name, weight in self._part.parameters().items()
-            if weight.is_floating_point() and (travelling is None or name in travelling)
+            if weight.is_floating_point() and (exchanged is None or name in exchanged)
         }
 
     def _local(self) -> dict[str, Tensor]:
         return {name: to_local(weight).detach() for name, weight in self._weights.items()}
 
     def _readable(self) -> dict[str, Tensor]:
-        """Without the embeddings that each forward pass renormalises."""
+        """Return the local weights that can be compared. This omits embeddings with `max_norm`, which each forward pass
+        modifies."""
         renormalised = {
             id(module.weight)
             for module in self._part.module.modules()

@@ -19,8 +19,8 @@ from p2pcodistill.errors import ConfigError
 class LoopEnd:
     """The end of one rank's loop. Every `step` is the number of completed updates.
 
-    A site `has_to_train` if it has a node and does not only test. It `may_only_teach` if a `finish` without any update has
-    no other meaning there.
+    A site `has_to_train` if it has a node and does not only test. It `may_only_teach` if calling `finish` without any update
+    means that it only acts as a teacher.
     """
 
     def __init__(
@@ -67,10 +67,10 @@ class LoopEnd:
     def confirm(self, step: int, wait: Callable[[], None], is_held: Callable[[], bool]) -> None:
         """At `finish`, on every rank: accept the end of the loop, and report it. Raises ConfigError if the script has
         declared a length, and has made no step."""
-        if self._owes_steps(step):
+        if self._has_never_stepped(step):
             wait()  # a global model may have the site's steps already, or no budget left
             self._stop_vote.poll()
-            if self._owes_steps(step) and not is_held():
+            if self._has_never_stepped(step) and not is_held():
                 raise ConfigError(
                     "the script has declared the length of its training, and calls finish() without any step: does its "
                     "loader have fewer rows than one batch? A site that only teaches passes neither num_steps nor num_tokens"
@@ -79,15 +79,16 @@ class LoopEnd:
             self._stop_vote.poll()
             if not self._is_stopped:
                 self._ending.teach_only()
-        self._tell(step)
+        self._report_end(step)
 
     def note_finish(self) -> None:
-        """`finish` returns."""
+        """Record that `finish` is about to return in this process."""
         self.finished_in = os.getpid()
 
     @property
     def closes_at_exit(self) -> bool:
-        """Whether this very process, and not its parent, has called `finish` or has stopped for SIGTERM."""
+        """Whether this process itself, and not the parent it was forked from, has called `finish` or has stopped for
+        SIGTERM."""
         has_stopped = preemption.is_signalled() and self._is_stopped
         return self.finished_in == os.getpid() or (has_stopped and self._pid == os.getpid())
 
@@ -96,13 +97,13 @@ class LoopEnd:
         whether the loop has failed."""
         error = self._failure or self._error(step)
         self._errors.close()
-        has_failed = self._failure is not None or self._owes_steps(step)
+        has_failed = self._failure is not None or self._has_never_stepped(step)
         is_early = self._lacks_steps(step) and not self._collaboration.is_trained
         if error is not None and (has_failed or is_early or not error.is_clean_exit):
             has_failed = True
             self._ending.save_after_error(step, error.kind)
         elif not has_failed and self.finished_in is None:
-            self._tell(step)
+            self._report_end(step)
         if not self._validations.is_closed:
             self._ending.leave_loop(has_failed=has_failed)
         if error is None and not self._is_stopped:
@@ -125,8 +126,9 @@ class LoopEnd:
     def _lacks_steps(self, step: int) -> bool:
         return (share := self.done_share(step)) is not None and share < 1
 
-    def _owes_steps(self, step: int) -> bool:
-        """Whether the site has declared a length, has made no step, and has no reason for that."""
+    def _has_never_stepped(self, step: int) -> bool:
+        """Whether the site has declared a length and has made no step, although it was not stopped, has no earlier
+        contribution, and has budget left."""
         if step or not self._has_to_train or self._is_stopped:
             return False
         is_declared = self.has_budget or self._progress.planned_steps > 0
@@ -137,6 +139,6 @@ class LoopEnd:
             and (self._collaboration.progress or 0) < 1
         )
 
-    def _tell(self, step: int) -> None:
+    def _report_end(self, step: int) -> None:
         if self._write_retries.patience_s and not (self._is_stopped or self._validations.is_closed):
             self._report(LoopEnded(step, self.done_share(step), self.has_budget))

@@ -22,7 +22,8 @@ def per_teacher(metric: str, values: Mapping[str, float]) -> dict[str, float]:
 
 
 class _HostScalar:
-    """The newest value of a series of scalars that has reached the host. Values on a GPU are copied asynchronously."""
+    """The newest value in a series of scalars whose copy to the host is complete. Values on a GPU are copied
+    asynchronously."""
 
     def __init__(self) -> None:
         self._newest: Tensor | None = None
@@ -43,7 +44,7 @@ class _HostScalar:
             self._newest = self._in_flight.popleft()[0]
 
     def read(self) -> float | None:
-        """None until a value has arrived."""
+        """Return the newest value on the host, or None if there is none."""
         self._collect()
         return None if self._newest is None else float(self._newest)
 

@@ -40,7 +40,7 @@ _NO_STEP = -1
 class CheckpointPublisher:
     """Publishes snapshots of `model` through `exchange`. With `on_device`, they stay on the model's device.
 
-    With `tells_start`, snapshots include `start`, the fingerprint of the initial weights. Of a sharded model, every rank
+    With `includes_start`, snapshots include `start`, the fingerprint of the initial weights. Of a sharded model, every rank
     has a publisher, and all but the one that `is_rank_zero` only contribute their shards.
     """
 
@@ -52,11 +52,11 @@ class CheckpointPublisher:
         *,
         on_device: bool,
         start: InitFingerprint,
-        tells_start: bool,
+        includes_start: bool,
         is_rank_zero: bool = True,
     ) -> None:
         self._model, self._config, self._exchange = model, config, exchange
-        self._start, self._tells_start = start, tells_start
+        self._start, self._includes_start = start, includes_start
         self.on_device, self._is_rank_zero = on_device, is_rank_zero
         self._schema = model.schema()
         self._copy_stream = CopyStream(gpu_of(model.module))
@@ -67,17 +67,19 @@ class CheckpointPublisher:
             self._average = MovingAverage(model, config.published_average_decay)
         self.last_step: int | None = None
         """The step of the last snapshot; None before the first."""
-        self.has_told_last = False
-        """Whether that snapshot was published as the last one of training."""
+        self.has_marked_last = False
+        """Whether that snapshot was marked as the last one of training."""
         self.is_withdrawn = False
-        """Whether the model had other tensors than at first when a snapshot was last due. Nobody could use that one."""
+        """Whether the model's tensors differed from their initial schema when a snapshot was last due. No neighbour could
+        load such a snapshot, so it was skipped."""
         self.position: RunPosition | None = None
         """The progress that the next snapshot includes, if any."""
         self.rollback_mark: int | None = None
-        """If its weights lack the other sites' training: how far they have gone back; see `teachers.rollbacks`."""
+        """The progress to which the script has rolled back, while its weights lack the other sites' training; see
+        `teachers.rollbacks`."""
 
     def update_average(self, num_steps: int, burn_in_steps: int) -> None:
-        """Call this after each update, to include the model in the average if it counts by now."""
+        """Call this after each update. It adds the model to the moving average, once that is due."""
         if self._average is not None and averaging_is_due(self._config, num_steps, burn_in_steps):
             self._average.update()
 
@@ -92,12 +94,12 @@ class CheckpointPublisher:
         """At an exchange, on every rank that has a publisher: publish the model after `num_steps` updates, or its average,
         unless this or a later step has been published, or a strategy has declined.
 
-        Of some tensors of the model, a strategy may have just made `copies` on the host. These are not copied again."""
+        `copies` are host copies of some of the model's tensors that a strategy has just made. They are reused."""
         if not is_declined:
             self._publish_whole(num_steps, copies, is_last=is_last)
 
     def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
-        """The same at the end of training. Unless the model is sharded, rank 0 may be the only one to call it."""
+        """Like `publish`, at the end of training. Unless the model is sharded, rank 0 may be the only one to call it."""
         self._publish_whole(num_steps, (), is_last=is_last)
 
     def _publish_whole(self, num_steps: int, copies: Sequence[Snapshot], *, is_last: bool) -> None:
@@ -105,7 +107,7 @@ class CheckpointPublisher:
             return
         with self._source() as part:
             state = part.read(num_steps)
-            if part is self._model and not self._fits(state):
+            if part is self._model and not self._check_schema(state):
                 return
             if self._is_rank_zero:
                 snapshot = copy_state(
@@ -114,10 +116,10 @@ class CheckpointPublisher:
                     made=self._usable(copies, part),
                     copy_stream=self._copy_stream,
                 )
-                self._exchange.publish(self._placed(self._marked(snapshot, is_last=is_last)))
+                self._exchange.publish(self._with_position(self._with_metadata(snapshot, is_last=is_last)))
             else:
                 part.help_with_snapshot()
-        self.last_step, self.has_told_last = num_steps, is_last
+        self.last_step, self.has_marked_last = num_steps, is_last
 
     def has_changed_since(self, num_steps: int) -> bool:
         """Whether the model was published after `num_steps` updates, with other weights than it has now."""
@@ -135,10 +137,11 @@ class CheckpointPublisher:
         if self._average is not None and self._average.has_begun:
             return True
         with self._model.opened():
-            return self._fits(self._model.read(num_steps))
+            return self._check_schema(self._model.read(num_steps))
 
-    def _fits(self, state: Snapshot) -> bool:
-        """Whether the model still has its first schema. Otherwise, it is withdrawn."""
+    def _check_schema(self, state: Snapshot) -> bool:
+        """Whether the model still has its initial schema. If not, this sets `is_withdrawn`, and reports the skipped
+        snapshot."""
         self.is_withdrawn = state.schema != self._schema
         if self.is_withdrawn:
             why = describe_change(self._schema, state)
@@ -147,7 +150,7 @@ class CheckpointPublisher:
 
     @contextlib.contextmanager
     def _source(self) -> Iterator[ModelPart]:
-        """What is published."""
+        """Yield the model to be published: the moving average if it has begun, and otherwise the student."""
         if self._average is not None and self._average.has_begun:
             self._published = {}
             yield self._average.part()
@@ -157,26 +160,26 @@ class CheckpointPublisher:
             yield self._model
 
     def _usable(self, copies: Sequence[Snapshot], source: ModelPart) -> Sequence[Snapshot]:
-        """`copies` of the model are neither those of its average, nor whole if it is sharded."""
+        """Return the `copies` if they can be reused. They cannot for the moving average, or for a sharded model."""
         return copies if source is self._model and not source.is_sharded else ()
 
-    def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
+    def _with_metadata(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         is_draft = self._config.is_opening(snapshot.step) and not is_last
         start, snapshot = self._start, replace(snapshot, is_draft=is_draft, is_last=is_last)
-        return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
+        return start.mark(snapshot, is_last=is_last) if self._includes_start else start.limit_error(snapshot)
 
-    def _placed(self, snapshot: Snapshot) -> Snapshot:
+    def _with_position(self, snapshot: Snapshot) -> Snapshot:
         if self.rollback_mark is not None:
             return mark_rolled_back(snapshot, self.position, self.rollback_mark)
         return snapshot if self.position is None else self.position.add_to(snapshot)
 
     def shift(self, moved: Mapping[str, Tensor]) -> None:
-        """Weights of other sites have moved the model by this much."""
+        """Shift the moving average by `moved`, the change that averaging with other sites has made to the model."""
         if self._average is not None:
             self._average.shift(moved)
 
     def state_dict(self) -> dict[str, Any] | None:
-        """The average, if there is one."""
+        """Return the state of the moving average, if there is one."""
         return None if self._average is None else self._average.state_dict()
 
     def load_state_dict(self, saved: Mapping[str, Any] | None) -> None:
@@ -204,7 +207,7 @@ class FragmentPublisher(CheckpointPublisher):
         *,
         on_device: bool,
         start: InitFingerprint,
-        tells_start: bool,
+        includes_start: bool,
     ) -> None:
         super().__init__(
             model,
@@ -212,19 +215,19 @@ class FragmentPublisher(CheckpointPublisher):
             exchange,
             on_device=on_device,
             start=start,
-            tells_start=tells_start,
+            includes_start=includes_start,
             is_rank_zero=not rpc.rank,
         )
         self._publish_series, self._ranks = exchange.publish, ranks
-        self._skipped_step = _NO_STEP  # the other ranks have yet to hear of it
+        self._skipped_step = _NO_STEP  # not yet broadcast to the other ranks
         self._layout = layout
-        self._spread(rpc)
+        self._assign_fragments(rpc)
         self._transfers = RankTransfers(model, self._own.rank_of, ranks)
 
-    def _spread(self, rpc: RankRpc) -> None:
+    def _assign_fragments(self, rpc: RankRpc) -> None:
         self._rpc, buffers = rpc, self._model.read().buffers
         self._own = OwnFragments(
-            self._layout, rpc, buffers, self._copy_stream.gpu, self._marked, on_device=self.on_device
+            self._layout, rpc, buffers, self._copy_stream.gpu, self._with_metadata, on_device=self.on_device
         )
         self._encoder = self._own.new_chain()
 
@@ -261,10 +264,10 @@ class FragmentPublisher(CheckpointPublisher):
             state = part.read(num_steps)
             self._own.keep(self._copy_own(state, self._usable(copies, part)))
         self._ranks.barrier()  # all owners have their part before rank 0 asks for a frame
-        self._hand_over(state, is_last=is_last)
+        self._enqueue_series(state, is_last=is_last)
 
     def _copy_own(self, state: Snapshot, made: Sequence[Snapshot] = ()) -> Snapshot:
-        def wholes() -> Iterator[Tensor]:
+        def full_tensors() -> Iterator[Tensor]:
             for name, owner in self._own.rank_of.items():
                 tensor = state.tensors[name]
                 gathered = self._transfers.gather(name, tensor, owner) if self._rpc.world_size > 1 else tensor
@@ -279,7 +282,7 @@ class FragmentPublisher(CheckpointPublisher):
             on_device=self.on_device,
             made=made,
             copy_stream=self._copy_stream,
-            wholes=wholes(),
+            wholes=full_tensors(),
         )
 
     def _publish_alone(self, num_steps: int, *, is_last: bool) -> None:
@@ -293,13 +296,13 @@ class FragmentPublisher(CheckpointPublisher):
                     self._own.ship(num_steps, state.tensors)
                 except MachineError, RuntimeError:
                     note("the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes")
-                    self._spread(RankRpc())
+                    self._assign_fragments(RankRpc())
             if self._rpc.world_size == 1:
                 self._own.keep(self._copy_own(state))
-        self._hand_over(state, is_last=is_last)
+        self._enqueue_series(state, is_last=is_last)
 
-    def _hand_over(self, state: Snapshot, *, is_last: bool) -> None:
-        self.last_step, self.has_told_last = state.step, is_last
+    def _enqueue_series(self, state: Snapshot, *, is_last: bool) -> None:
+        self.last_step, self.has_marked_last = state.step, is_last
         if not self._is_rank_zero:
             return
         empty = {
@@ -307,7 +310,9 @@ class FragmentPublisher(CheckpointPublisher):
             for name, tensor in state.tensors.items()
             if name not in self._own.rank_of
         }
-        record = self._placed(self._marked(replace(state, tensors=empty), is_last=is_last)).tensors
+        record = self._with_position(
+            self._with_metadata(replace(state, tensors=empty), is_last=is_last)
+        ).tensors
         skipped = self._publish_series(Series(self._encoder, state.step, state.step, record, is_last=is_last))
         self._skipped_step = _NO_STEP if skipped is None else skipped
         self._own.drop(self._skipped_step)

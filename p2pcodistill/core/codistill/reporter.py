@@ -26,25 +26,25 @@ class StepReporter:
         self._context, self._report, self._progress = context, context.report, progress
         self._planned_steps = planned_steps
         self._log = TrainingLog(context.model, context.report, clock=context.clock)
-        self._has_told_state = False
+        self._has_reported_state = False
         self.validations = ValidationLog(context, collaboration, self._report_validation)
-        self.tells_progress = False
+        self.reports_progress = False
         """Whether the node is sent the step, the speed and the loss of `validate`. `join` switches that on, and a loop
         that reports all of this itself switches it off."""
 
     def count_from(self, step: int, exchange_s: float) -> None:
-        """The training goes on from here."""
+        """Restart the counters at `step`, as after resuming from a checkpoint."""
         model, clock, num_tokens = self._context.model, self._context.clock, self._progress.num_tokens
         self._log = TrainingLog(model, self._report, step, exchange_s, num_tokens=num_tokens, clock=clock)
 
     def begin(self) -> None:
         """Report that training has begun, or that its length has changed."""
-        if self.tells_progress:
+        if self.reports_progress:
             self._log.begin(self._planned_steps(), is_counted=True)
 
     def after_update(self, step: int, exchange_s: float, *, is_last: bool, may_validate: bool) -> None:
         """On every rank: count the update, and extend the learning curve if the site `may_validate`."""
-        if self.tells_progress:
+        if self.reports_progress:
             planned_steps = self._planned_steps()
             self._log.count(step, exchange_s, is_last=is_last or step == planned_steps)
             if may_validate and not is_last:
@@ -53,7 +53,7 @@ class StepReporter:
     def add_losses(
         self, step: int, exchange_s: float, loss: Number | None, distillation_loss: Number | None
     ) -> None:
-        """On rank 0: the script has logged its training `loss`."""
+        """On rank 0, report the training `loss` that the script has logged."""
         self.begin()
         num_tokens = self._progress.num_tokens if self._progress.counts_sequences else None
         self._log.add(
@@ -66,9 +66,9 @@ class StepReporter:
         self._report(event)
 
     def note_state_kept(self) -> None:
-        """The script saves or loads the codistiller's state."""
-        if self.tells_progress and not self._has_told_state:
-            self._has_told_state = True
+        """Report once that the script saves or loads the codistiller's state dict."""
+        if self.reports_progress and not self._has_reported_state:
+            self._has_reported_state = True
             self._report(StateKept())
 
     def end(self, step: int, exchange_s: float, *, is_finished: bool) -> None:

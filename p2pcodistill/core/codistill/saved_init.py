@@ -23,16 +23,17 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import RefusedError
 
 MIN_WEIGHTS = 1 << 16
-"""The keyframe of a smaller model has so few chunks that next to none could be spared."""
-_SPARE_MODELS = 8
-"""The disk must have room for so many. The store and the training checkpoints matter more."""
+"""The keyframe of a smaller model has so few chunks that hardly any transfer would be saved."""
+_MIN_FREE_MODELS = 8
+"""The file is only written if the disk has room for this many models, since the store and training checkpoints matter
+more."""
 
 
 class SavedInitialWeights:
-    """The file with the weights of `student` whose fingerprint is `start`, if one is useful. All ranks make the same
+    """Saves the weights of `student`, whose fingerprint is `start`, if that can save a transfer. All ranks make the same
     calls.
 
-    Until it is known whether training resumes, it is kept beside the file of an earlier launch.
+    Until it is known whether training resumes, the new file is staged beside that of an earlier launch.
     """
 
     def __init__(
@@ -46,15 +47,15 @@ class SavedInitialWeights:
             self._exchange.start_path if self._exchange and self._is_used and not ranks.rank else None
         )
         self._has_published = False
-        self._samples: Mapping[str, Tensor] = {}  # those of the `frame`
+        self._samples: Mapping[str, Tensor] = {}  # the sampled values of `frame`
         self.frame: InitialKeyframe | None = None
-        """Only rank 0 has it."""
+        """The initial weights as a keyframe. Only rank 0 has it."""
         self.save()
         if not self._is_used:
             self.settle()
 
     def save(self) -> None:
-        """Take the student's present weights."""
+        """Save the student's present weights as the initial weights."""
         if not self._is_used:
             return
         self.frame, self._samples = None, self._start.samples
@@ -72,13 +73,14 @@ class SavedInitialWeights:
             return InitialKeyframe(frame.getvalue())
         staged = self._path.with_suffix(".new")
         staged.unlink(missing_ok=True)  # a mapped file must not change
-        require_disk_space(staged.parent, _SPARE_MODELS * sum(each.nbytes for each in tensors.values()))
+        require_disk_space(staged.parent, _MIN_FREE_MODELS * sum(each.nbytes for each in tensors.values()))
         with open(staged, "wb", opener=private) as file:
             write_initial_keyframe(tensors.items(), file)
         return _open(staged)
 
     def settle(self, *, is_resumed: bool = False) -> None:
-        """The script has loaded what it begins with, so the node need not wait any longer with the teachers' starts."""
+        """Keep the new file or the earlier launch's, once the script has loaded its initial weights or its checkpoint. The
+        node can then compare the teachers' initial weights with it."""
         with awaiting_rank_zero(self._ranks if is_resumed and self._is_used else Ranks()):
             self._settle(is_resumed=is_resumed)
 
@@ -87,7 +89,7 @@ class SavedInitialWeights:
             with contextlib.suppress(OSError, ValueError, RefusedError):
                 if not is_resumed or self._is_start():
                     self._path.with_suffix(".new").replace(self._path)
-                elif self._fits(earlier := _open(self._path)) and earlier.is_intact():
+                elif self._has_same_schema(earlier := _open(self._path)) and earlier.is_intact():
                     samples = self._start.samples_of(earlier.tensor)
                     if self._start.has_samples(samples):
                         self.frame, self._samples = earlier, samples
@@ -96,15 +98,22 @@ class SavedInitialWeights:
             self._exchange.hold_start(self.frame)
 
     def _is_start(self) -> bool:
-        """The `frame` is not if the site has resumed without its file, or has adopted a neighbour's start."""
-        return self.frame is not None and self._fits(self.frame) and self._start.has_samples(self._samples)
+        """Whether `frame` has the site's initial weights. It does not if the site has resumed without the earlier file, or
+        has adopted a neighbour's initial weights."""
+        return (
+            self.frame is not None
+            and self._has_same_schema(self.frame)
+            and self._start.has_samples(self._samples)
+        )
 
-    def _fits(self, frame: InitialKeyframe) -> bool:
+    def _has_same_schema(self, frame: InitialKeyframe) -> bool:
         return all(frame.has(*each) for each in self._student.read().tensors.items())
 
     def before_publishing(self, step: int, run_steps: float, *, is_awaited: bool, is_declined: bool) -> None:
-        """On the ranks that publish: let the first chain of this launch begin with the start, unless the student has left
-        that far behind. Then the change would cost much of a keyframe, on top of one for students with another start."""
+        """On the ranks that publish, have this launch's first checkpoint encoded as a delta from the initial weights.
+
+        That is skipped if the student has moved far from them. The delta would then be almost as large as a keyframe, which
+        students with other initial weights need in addition."""
         if self._has_published or self._exchange is None or not self._is_used:
             return
         if self._ranks.broadcast_object(is_declined) if self._student.is_sharded else is_declined:

@@ -36,7 +36,7 @@ RESERVED_KEYS = (
 
 
 def pack(entries: Mapping[str, Any], rank: int, own_strategies: Collection[str]) -> dict[str, Any]:
-    """The state of `rank`."""
+    """Return the state dict of `rank`, with `entries` in the layout above."""
     state = {key: value for key, value in entries.items() if key in _AT_THE_TOP or key in own_strategies}
     rest = {key: value for key, value in entries.items() if key not in state}
     state[_ANY_RANK] = ({key: value for key, value in rest.items() if key not in _OF_RANK_ZERO},)
@@ -46,7 +46,7 @@ def pack(entries: Mapping[str, Any], rank: int, own_strategies: Collection[str])
 
 
 def unpack(state: Mapping[str, Any]) -> dict[str, Any]:
-    """The entries of a state that any version has saved."""
+    """Return the entries of a state dict that any release has saved."""
     state = training_state.laid_out(state)
     (entries,) = state.get(_RANK_ZERO) or state[_ANY_RANK]
     return training_state.upgraded(

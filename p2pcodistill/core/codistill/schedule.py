@@ -25,8 +25,8 @@ _advanced: weakref.WeakSet[LRScheduler] = weakref.WeakSet()
 def follower_of(
     schedule: Schedule | None, optimizers: Optimizers | None, schedule_steps: int
 ) -> Callable[[float], None]:
-    """A function that sets the learning rates for a progress. `schedule_steps` is the length that schedulers were made
-    for. Raises ConfigError for a schedule that cannot follow."""
+    """Return a function that sets the learning rates for a given progress. `schedule_steps` is the number of steps that the
+    schedulers were built for. Raises ConfigError for a schedule that cannot be driven by the progress."""
     if schedule is None:
         return lambda _progress: None
     if callable(schedule):
@@ -82,21 +82,26 @@ class PeakRates:
         return peaks
 
     def recover(self) -> str | None:
-        """Give each group an `initial_lr`. Returns the message about that for the user."""
-        told = []
+        """Set `initial_lr` in each parameter group that lacks it. Returns a warning if loading has made that choice
+        ambiguous."""
+        messages = []
         for optimizer in self._optimizers:
             for group, peak in zip(optimizer.param_groups, self._peaks(optimizer), strict=True):
                 if "initial_lr" in group:
                     continue
                 group["initial_lr"] = peak
                 if peak != (rate := _rate_of(group)):
-                    told.append(
+                    messages.append(
                         f"the learning rate of {peak:g} that it had before, and not the loaded {rate:g}"
                     )
                 elif optimizer in self._loaded_early and rate != _rate_of(optimizer.defaults):
-                    told.append(f"its present learning rate of {rate:g}, which may have decayed")
+                    messages.append(f"its present learning rate of {rate:g}, which may have decayed")
         advice = 'To choose the peak yourself, set "initial_lr" in each of its param_groups'
-        return f"the optimizer has been loaded, and the schedule scales {told[0]}. {advice}" if told else None
+        return (
+            f"the optimizer has been loaded, and the schedule scales {messages[0]}. {advice}"
+            if messages
+            else None
+        )
 
 
 def _rate_of(group: dict[str, Any]) -> float:
@@ -104,12 +109,13 @@ def _rate_of(group: dict[str, Any]) -> float:
 
 
 def _is_loaded(optimizer: Optimizer) -> bool:
-    """Whether it has a past. Plain SGD keeps no state, but `state_dict` moves the key `params` to the end of a group."""
+    """Whether the optimizer has stepped or has loaded a state. Plain SGD keeps no state, but `state_dict` moves the key
+    `params` to the end of a group."""
     return bool(optimizer.state) or any([*group][-1] == "params" for group in optimizer.param_groups)
 
 
 def check_scheduler(scheduler: Any) -> None:
-    """Raise ConfigError unless the rates of `scheduler` follow from its steps."""
+    """Raise ConfigError unless the learning rates of `scheduler` only depend on its step count."""
     if isinstance(scheduler, ReduceLROnPlateau) or not isinstance(_innermost(scheduler), LRScheduler):
         raise ConfigError(
             f"the learning rate has to follow the progress of the run, which {type(scheduler).__name__} cannot: use a "
@@ -118,7 +124,8 @@ def check_scheduler(scheduler: Any) -> None:
 
 
 def advance(scheduler: Any, progress: float, schedule_steps: int) -> None:
-    """Step `scheduler` until it is at this share of its `schedule_steps`. Many schedulers cannot jump."""
+    """Step `scheduler` until it is at the fraction `progress` of its `schedule_steps`. It takes single steps, because many
+    schedulers compute each rate from the previous one."""
     scheduler = _innermost(scheduler)
     position = min(schedule_steps - 1, math.floor(progress * schedule_steps + 1e-6))
     counting = getattr(scheduler, "_schedulers", [scheduler])[0]  # a ChainedScheduler has no count of its own
@@ -137,7 +144,7 @@ def advance(scheduler: Any, progress: float, schedule_steps: int) -> None:
 
 
 def _rewind(scheduler: Any, *, is_active: bool) -> None:
-    """Leave `scheduler` as its constructor has. Of those in a SequentialLR, only the first `is_active`."""
+    """Reset `scheduler` to its state after construction. Of the schedulers in a SequentialLR, only the first `is_active`."""
     is_sequential = isinstance(scheduler, SequentialLR)
     for index, inner in enumerate(getattr(scheduler, "_schedulers", ())):
         _rewind(inner, is_active=is_active and not (is_sequential and index))
@@ -150,7 +157,7 @@ def _rewind(scheduler: Any, *, is_active: bool) -> None:
 
 
 def _innermost(scheduler: Any) -> Any:
-    """The wrapper of accelerate would step once for each rank, or not at all."""
+    """Unwrap the scheduler from accelerate's wrapper, which would step it once for each rank, or not at all."""
     return getattr(scheduler, "scheduler", scheduler)
 
 

@@ -15,11 +15,11 @@ from p2pcodistill.core.strategies.shared_examples import SharedPredictions
 from p2pcodistill.errors import ConfigError
 
 Predictions: TypeAlias = SharedPredictions
-"""What `Codistiller` takes as `shared`, and passes on unopened."""
+"""The type of the argument `shared` of `Codistiller`, which passes it on to the strategy unchanged."""
 
 
 def teacher_strategies(config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
-    """The ways of learning from teachers that the settings ask for. Raises ConfigError if these do not go together."""
+    """Return the built-in strategies that the settings select. Raises ConfigError if the settings conflict."""
     strategies: list[Strategy] = []
     if shared is None:
         strategies.append(Distillation(fits_weights=config.fits_weights))
@@ -38,7 +38,7 @@ def teacher_strategies(config: CodistillationConfig, shared: Predictions | None)
 
 
 def with_added(built_in: Sequence[Strategy], added: Sequence[Strategy]) -> list[Strategy]:
-    """All strategies, in the order in which they are called. Raises ConfigError for what cannot be `added`."""
+    """Return all strategies, in the order in which they are called. Raises ConfigError if `added` is not valid."""
     if not isinstance(added, Sequence):
         raise ConfigError(f"strategies= takes a list: write strategies=[{type(added).__name__}(...)]")
     strategies = [*built_in]

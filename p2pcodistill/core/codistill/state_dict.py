@@ -31,11 +31,11 @@ class StateDictHandler:
         self._run, self._ranks, self._collaboration, self._ending = run, ranks, collaboration, ending
         self._strategies, self._own_names = strategies, [each.name for each in own_strategies]
 
-    def save(self, further: Mapping[str, Any], *, sharded: bool) -> dict[str, Any]:
-        """See `Codistiller.state_dict`, which has `further` entries."""
+    def save(self, extra: Mapping[str, Any], *, sharded: bool) -> dict[str, Any]:
+        """Return the state dict, including the codistiller's `extra` entries; see `Codistiller.state_dict`."""
         entries = {
             "run": self._run,
-            **further,
+            **extra,
             **self._collaboration.state_dict(sharded=sharded),
             **self._ending.state_dict(),
             **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
@@ -43,7 +43,7 @@ class StateDictHandler:
         return pack(entries, self._ranks.rank, self._own_names)
 
     def open(self, state: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
-        """On every rank: the entries of `state`, and whether they are from this run.
+        """On every rank, unpack `state`. Returns its entries, and whether they are from this run.
 
         Raises GroupError unless all ranks resume from one step, and ValueError if a later one has been published."""
         entries = unpack(state)
@@ -64,7 +64,7 @@ class StateDictHandler:
         return entries, is_same_run
 
     def load(self, entries: Mapping[str, Any], *, is_same_run: bool) -> None:
-        """On every rank: continue from what `open` has returned."""
+        """On every rank, load the `entries` that `open` has returned."""
         self._ending.load_state_dict(entries if is_same_run else {})
         for strategy in self._strategies:
             if (saved := entries.get(strategy.name)) is not None and (

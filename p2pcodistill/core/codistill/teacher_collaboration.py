@@ -80,9 +80,8 @@ class TeacherCollaboration(Collaboration):
         self._progress, self._named_optimizers = progress, optimizers
         self._is_held = self._only_teaches = False
         self._step = 0
-        self._at_end: tuple[int, Mapping[str, Version]] | None = (
-            None  # the last step, and what was announced then
-        )
+        # The last step, and the teachers' versions that had been announced by then.
+        self._at_end: tuple[int, Mapping[str, Version]] | None = None
 
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         """Make a copy of the student for each teacher."""
@@ -121,15 +120,15 @@ class TeacherCollaboration(Collaboration):
             self.start = InitFingerprint(bank.student.read())
             """The weights that the student began with."""
             self.start.take_over(context.ranks.broadcast)
-            self._kept_start = SavedInitialWeights(
+            self._saved_init = SavedInitialWeights(
                 bank.student,
                 self.start,
                 self._exchange,
                 context.ranks,
                 is_useful=not has_stand_in and (self._has_students or bool(names)),
             )
-            tells_start = not has_stand_in and (self._published == "trained" or mixes_weights)
-            self._make_publisher(context.ranks, tells_start=tells_start)
+            includes_start = not has_stand_in and (self._published == "trained" or mixes_weights)
+            self._make_publisher(context.ranks, includes_start=includes_start)
         self._optimizers = (
             watch_optimizers(self._named_optimizers) if mixes_weights else lambda: Optimizers([])
         )
@@ -141,16 +140,16 @@ class TeacherCollaboration(Collaboration):
         context = replace(
             context, schedule=self._schedule, teachers=bank, gate=gate, link=self, exchange=None
         )
-        self._deliveries = Backpressure(context, self._exchange, clock, self.rounds, averages=mixes_weights)
-        self._waiting = TeacherWait(context, clock, self.rounds, self._deliveries)
+        self._backpressure = Backpressure(context, self._exchange, clock, self.rounds, averages=mixes_weights)
+        self._waiting = TeacherWait(context, clock, self.rounds, self._backpressure)
         return context
 
-    def _make_publisher(self, ranks: Ranks, *, tells_start: bool) -> None:
+    def _make_publisher(self, ranks: Ranks, *, includes_start: bool) -> None:
         bank = self._bank
         exchange = self._exchange
         is_rank_zero = ranks.rank == 0
         self._publisher: CheckpointPublisher | None = None
-        own_layout, rpc = _deal_fragments(exchange, bank, ranks, has_students=self._has_students)
+        own_layout, rpc = _set_up_fragments(exchange, bank, ranks, has_students=self._has_students)
         if own_layout is not None and isinstance(exchange, SeriesExchange):
             self._publisher = FragmentPublisher(
                 bank.student,
@@ -161,7 +160,7 @@ class TeacherCollaboration(Collaboration):
                 rpc,
                 on_device=self._snapshots_on_device,
                 start=self.start,
-                tells_start=tells_start,
+                includes_start=includes_start,
             )
         elif self._has_students and (is_rank_zero or bank.student.is_sharded):
             self._publisher = CheckpointPublisher(
@@ -170,7 +169,7 @@ class TeacherCollaboration(Collaboration):
                 exchange,
                 on_device=self._snapshots_on_device,
                 start=self.start,
-                tells_start=tells_start,
+                includes_start=includes_start,
                 is_rank_zero=is_rank_zero,
             )
         if ranks.world_size > 1 and (gpu := gpu_of(bank.student.module)) is not None:
@@ -183,7 +182,7 @@ class TeacherCollaboration(Collaboration):
     @property
     def start_frame(self) -> InitialKeyframe | None:
         """See `StrategyLink`."""
-        return self._kept_start.frame
+        return self._saved_init.frame
 
     @property
     def rollbacks(self) -> RollbackMarks:
@@ -211,7 +210,7 @@ class TeacherCollaboration(Collaboration):
         return bool(self._bank.teachers) and self._config.fixed_weight > 0
 
     def note_held_out_loss(self, loss: float | None) -> None:
-        """The gate learns of the loss at the next round."""
+        """Record the validation loss, which the gate gets at the next consensus round."""
         if loss is None or math.isfinite(loss):
             self.rounds.held_out_loss = loss
 
@@ -223,7 +222,7 @@ class TeacherCollaboration(Collaboration):
 
     def sync(self, step: int) -> None:
         """See `StrategyLink`."""
-        # With several ranks, merely looking takes a good part of a long wait.
+        # With several ranks, the consensus rounds themselves take much of a long wait, so they count as waiting.
         with self._stopwatch.doing("exchanges" if self.rounds.may_swap else "waiting"):
             self.rounds.conclude(step)
             self.rounds.run(step)
@@ -232,7 +231,7 @@ class TeacherCollaboration(Collaboration):
     def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
         """See `StrategyLink`."""
         with self._stopwatch.doing("waiting"):
-            self._deliveries.look(step)
+            self._backpressure.refresh(step)
             names = [name for name in self._waiting.training() if name in teachers]
             return self._waiting.poll(step, names, is_end=True)
 
@@ -266,10 +265,10 @@ class TeacherCollaboration(Collaboration):
         return 0 if self._publisher is None else self._publisher.last_step or 0
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
-        """Do what is due after an update. Returns the seconds that it took."""
+        """Publish and load checkpoints as scheduled after an update. Returns the seconds that this took."""
         clock = self.run_clock
         is_due = clock.exchange_is_due(step, is_last=is_last) and (
-            is_last or self._deliveries.admits_exchange(step)
+            is_last or self._backpressure.admits_exchange(step)
         )
         if is_due:
             self._observer.look()
@@ -280,19 +279,21 @@ class TeacherCollaboration(Collaboration):
             self._publisher.update_average(step, clock.burn_in_steps(step))
         self.rounds.conclude(step)
         self.attempt.begin()
-        is_due &= is_last or clock.may_publish(step)  # that round may have brought a neighbour's weights
-        if is_due := is_due and self._review(step, is_last=is_last):
+        # That round may have loaded a neighbour's weights into the student.
+        is_due &= is_last or clock.may_publish(step)
+        if is_due := is_due and self._check_updates(step, is_last=is_last):
             self._publish(step, is_last=is_last)
-        if self.rounds.has_news or (is_due and self._config.wait_s):  # a checkpoint may have come early
+        if self.rounds.has_news or (is_due and self._config.wait_s):  # one may have arrived early
             self.rounds.run(step)
         elif self.rounds.is_impatient or agreement_is_due(self._config, step):
             self.rounds.begin(step)
         self._step, self._is_held = step, not is_last and self._waiting.holds(step)
-        self._deliveries.tell(step, is_held=self._is_held, is_last=is_last)
+        self._backpressure.report_progress(step, is_held=self._is_held, is_last=is_last)
         return time.perf_counter() - start_s
 
-    def _review(self, step: int, *, is_last: bool) -> bool:
-        """On every rank, before an exchange: note a rollback, and return whether there are enough updates to be sent."""
+    def _check_updates(self, step: int, *, is_last: bool) -> bool:
+        """On every rank, before an exchange: record a rollback by the script, and return whether the site has made enough
+        updates to publish."""
         has_too_few, restored = self._ranks.broadcast_object(
             [not is_last and self._has_too_few_updates(step), self._restored_progress(step)]
         )
@@ -305,7 +306,8 @@ class TeacherCollaboration(Collaboration):
         return not has_too_few
 
     def _restored_progress(self, step: int) -> float | None:
-        """At rank 0: the progress to which the script has gone back since the last exchange, if it has."""
+        """On rank 0, return the progress to which the script has rolled its weights back since the last exchange, if it
+        has."""
         num_undone = self._observer.num_undone_steps()
         return None if num_undone is None else (step - num_undone) / self.run_clock.length(step)
 
@@ -314,8 +316,8 @@ class TeacherCollaboration(Collaboration):
 
     def _publish(self, step: int, *, is_last: bool) -> None:
         self.run_clock.note_exchange(step)
-        self._deliveries.note_exchange(step, self._waiting.step_s(step))
-        self._deliveries.tell(step, is_last=is_last)
+        self._backpressure.note_exchange(step, self._waiting.step_s(step))
+        self._backpressure.report_progress(step, is_last=is_last)
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
         with self._bank.student.opened():
@@ -337,9 +339,9 @@ class TeacherCollaboration(Collaboration):
 
     def _note_withdrawals(self, publisher: CheckpointPublisher, step: int, *, is_last: bool) -> None:
         """Notify the students if this site has ceased to publish, or does so again. Notify the user if a teacher has."""
-        if publisher.is_withdrawn != self._deliveries.is_withdrawn:
-            self._deliveries.withdraw(publisher.is_withdrawn)
-            self._deliveries.tell(step, is_last=is_last)
+        if publisher.is_withdrawn != self._backpressure.is_withdrawn:
+            self._backpressure.withdraw(publisher.is_withdrawn)
+            self._backpressure.report_progress(step, is_last=is_last)
         for name in self.rounds.withdrawn:
             self._warn(
                 f"{named(name)} stopped publishing, because its model got other tensors than at join, so this site did not "
@@ -355,12 +357,12 @@ class TeacherCollaboration(Collaboration):
         """See `Collaboration`."""
         step = self._step
         self.sync(step)
-        self._deliveries.look(step)
-        if self.run_clock.is_put_off and self._deliveries.is_complete and self.run_clock.may_publish(step):
+        self._backpressure.refresh(step)
+        if self.run_clock.is_put_off and self._backpressure.is_complete and self.run_clock.may_publish(step):
             with self._stopwatch.doing("exchanges"):
                 self._observer.look()
                 self._wait_for_training()
-                if self._review(step, is_last=False):
+                if self._check_updates(step, is_last=False):
                     self._publish(step, is_last=False)
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
 
@@ -372,7 +374,7 @@ class TeacherCollaboration(Collaboration):
         """
         if self._config.shares_start:
             run_steps = self.run_clock.length(step) if self._config.exchanges_early else 0
-            self._kept_start.before_publishing(
+            self._saved_init.before_publishing(
                 step, run_steps, is_awaited=self._config.is_opening(step), is_declined=is_declined
             )
 
@@ -383,8 +385,8 @@ class TeacherCollaboration(Collaboration):
         return not any(answer is False for answer in answers)
 
     def _wait_for_training(self) -> None:
-        """Averaged weights and shared predictions are compared on the host, which waits for all updates that are queued on a
-        GPU. Their time must not count as exchange."""
+        """Wait for the updates that are queued on the GPU. Averaged weights and shared predictions are compared on the host,
+        which would synchronise with the GPU anyway, and that time must not count as exchange time."""
         if self._compares_on_host:
             self._stopwatch.await_training()
 
@@ -394,12 +396,13 @@ class TeacherCollaboration(Collaboration):
         if has_changed:
             self.start.move_to(self._bank.student.read())
             self.start.take_over(self._ranks.broadcast)
-            self._kept_start.save()
-        self._kept_start.settle()
+            self._saved_init.save()
+        self._saved_init.settle()
 
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
-        """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
-        self._kept_start.settle()
+        """Copy a teacher's weights into the student. Returns the step to continue from, or None if no teacher is loaded
+        yet."""
+        self._saved_init.settle()
         self.attempt.trust(self._bank.teachers)
         self.rounds.run(step)
         self.stop_vote.poll()
@@ -411,17 +414,17 @@ class TeacherCollaboration(Collaboration):
         }
         if not found:
             return None
-        # Not the highest step: a single site could claim any.
+        # Take the median and not the highest step, which a single site could fake.
         ranked = sorted(found.items(), key=lambda item: (item[1].step, item[1]))
         name, version = ranked[(len(ranked) - 1) // 2]
         with self._observer.writing(WeightChangeCause.REPLACEMENT):
             self._bank.copy_to_student(name)
         self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
-        told, length = self.run_clock.told.get(name), self._progress.length(step)
-        told = None if self.rounds.only_teaches(name) else told  # all of this site's training lies ahead
+        position, length = self.run_clock.told.get(name), self._progress.length(step)
+        position = None if self.rounds.only_teaches(name) else position  # a finished model has no progress
         first_step = min(
-            round(min(told.progress, 1.0) * length) if told and length else version.step, last_step
+            round(min(position.progress, 1.0) * length) if position and length else version.step, last_step
         )
         self.run_clock.note_known(first_step)
         self.rounds.restart(first_step)
@@ -446,21 +449,26 @@ class TeacherCollaboration(Collaboration):
         if not self.is_cut_short:  # a script may resume after its last update
             self.attempt.begin()
         if self._at_end is None and not (self.is_cut_short or self._only_teaches):
-            self._deliveries.tell(step, is_last=True)
+            self._backpressure.report_progress(step, is_last=True)
         self._at_end = self._at_end or (step, self.rounds.newest)
-        if self._publisher is None or (self.is_cut_short and self._keeps_to_itself(self._publisher, step)):
+        if self._publisher is None or (
+            self.is_cut_short and self._skips_publishing_at_stop(self._publisher, step)
+        ):
             return 0.0
         self._observer.look()
         self._wait_for_training()
         start_s = time.perf_counter()
         self._publisher.rollback_mark = self.rollbacks.after(self._restored_progress(step)).mark
         is_last, last_step = not self.is_cut_short, self._publisher.last_step or 0
-        # While this site waits for the others' last weights, its node cannot tell them that it has finished.
+        # While this site waits for the others' last weights, its node cannot announce that it has finished. So the last
+        # checkpoint has to be marked as such.
         waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
-        is_untold = is_last and waits and last_step == step and not self._publisher.has_told_last
+        needs_last_marker = is_last and waits and last_step == step and not self._publisher.has_marked_last
         if self._only_teaches:
-            is_untold = self._publisher.last_step is not None and self._publisher.position != ONLY_TEACHING
-        if has_changed or is_untold:
+            needs_last_marker = (
+                self._publisher.last_step is not None and self._publisher.position != ONLY_TEACHING
+            )
+        if has_changed or needs_last_marker:
             step = max(step, last_step) + 1  # each step is published once
         if self._publisher.last_step != step:
             for strategy in self._strategies:
@@ -473,7 +481,7 @@ class TeacherCollaboration(Collaboration):
         self._note_withdrawals(self._publisher, step, is_last=is_last)
         return time.perf_counter() - start_s
 
-    def _keeps_to_itself(self, publisher: CheckpointPublisher, step: int) -> bool:
+    def _skips_publishing_at_stop(self, publisher: CheckpointPublisher, step: int) -> bool:
         """Whether a site that is stopped after `step` updates sends nothing more. It may resume later, so the limits on
         ordinary checkpoints still apply."""
         clock, has_too_few = self.run_clock, self._has_too_few_updates(step)
@@ -491,9 +499,10 @@ class TeacherCollaboration(Collaboration):
         self.rounds.given_up = frozenset(members)
 
     def close(self) -> None:
-        """Report the teachers that this site has left far behind. Their length is known once they have finished."""
+        """Report the teachers that had made less than half of their steps when this site ended. A teacher's total number of
+        steps is only known once it has finished."""
         at_end, self._at_end = self._at_end, None
-        self._kept_start.close(has_finished=at_end is not None and not self.stop_requested)
+        self._saved_init.close(has_finished=at_end is not None and not self.stop_requested)
         if at_end is None or self._config.wait_s or self.stop_requested:
             return
         (step, then), behind = at_end, {}
@@ -525,17 +534,17 @@ class TeacherCollaboration(Collaboration):
             "unsent_updates": self._observer.num_updates(self._step - self.run_clock.known_step),
             "rolled_back": self.rollbacks.after(self._restored_progress(self._step)).state_dict(),
             "average": None if self._publisher is None else self._publisher.state_dict(),
-            # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
+            # The samples have their own key, because `torch.distributed.checkpoint` cannot load a tensor in place of None.
             "start": {"samples": start.pop("samples")},
             "told_start": start if self.has_start else None,
         }
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
-        """Wait until the teachers that `state` lists are loaded again."""
+        """Resume from `state`. Blocks until the teachers that it lists are loaded again."""
         self._is_held, self.run_clock.is_put_off, self.run_clock.published = False, False, None
         self.run_clock.note_known(step := state["num_steps"])
         self._step, self.run_clock.lacks_updates = step, False
-        # A checkpoint may only follow these few updates once there are more.
+        # Restore the count of unpublished updates, which are too few for a checkpoint by themselves.
         self._observer.restart_count(state.get("unsent_updates", 0) % self._config.min_interval_steps)
         self.rollbacks.load_state_dict(
             self._ranks.broadcast_object((is_same_run and state.get("rolled_back")) or [0, 0])
@@ -546,7 +555,8 @@ class TeacherCollaboration(Collaboration):
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
             for name in self._bank.teachers:
-                self._bank.runner.forget_state(name)  # carried states are for as many rows as teachers ran on
+                # Recurrent states have the teachers' previous batch size.
+                self._bank.runner.forget_state(name)
         self._bank.note_counters(state.get("counters", ()))
         self._ages.load_state_dict(state.get("ages", {}) if is_same_run else {})
         self._gate.load_state_dict(state.get("gate", {}))
@@ -554,10 +564,10 @@ class TeacherCollaboration(Collaboration):
         self.rounds.held_out_loss = state["noted_held_out_loss"]
         if self._publisher is not None:
             self._publisher.load_state_dict(state.get("average"))
-        if (start := state.get("start")) is not None and (told := state.get("told_start")) is not None:
-            self.start.load_state_dict(start | told)
+        if (start := state.get("start")) is not None and (record := state.get("told_start")) is not None:
+            self.start.load_state_dict(start | record)
             self.has_start = True
-            self._kept_start.settle(is_resumed=True)
+            self._saved_init.settle(is_resumed=True)
         if is_same_run:
             self.attempt.load_state_dict(state.get("attempt"))
         if teachers:
@@ -565,7 +575,7 @@ class TeacherCollaboration(Collaboration):
         self.rounds.restart(state["num_steps"])
 
 
-def _deal_fragments(
+def _set_up_fragments(
     exchange: Exchange, bank: TeacherBank, ranks: Ranks, *, has_students: bool
 ) -> tuple[TeacherLayout | None, RankRpc]:
     """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if it is

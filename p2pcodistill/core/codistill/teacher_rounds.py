@@ -63,17 +63,17 @@ class TeacherRounds:
         """Whether this is rank 0."""
         self._candidates = Candidates(bank.check)
         self.newest: Mapping[str, Version] = {}
-        """The newest version of each teacher, as the last round knew it."""
+        """The newest known version of each teacher, as of the last round."""
         self.rollbacks = RollbackMarks()
-        """Whose weights lack the other sites' training."""
+        """Tracks the sites whose weights lack the others' training, because their scripts have rolled back."""
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
         self.has_stalled = False
         """Whether that loss has risen since the last round, as far as this rank knows."""
         self.given_up: frozenset[str] = frozenset()
-        """They count as finished, although their nodes have not said so yet."""
+        """The teachers that count as finished, although their nodes have not announced that yet."""
         self.held: frozenset[str] = frozenset()
-        """The teachers whose newer checkpoints are left aside."""
+        """The teachers whose newer checkpoints are not loaded for now."""
         self.is_impatient = True
         """Whether the next step is to be followed by a round in any case: it is the first, or the ranks have agreed that
         their steps are slow."""
@@ -82,7 +82,7 @@ class TeacherRounds:
         self.restart(0)
 
     def restart(self, step: int) -> None:
-        """The next update is the first after `step`, whatever was agreed before."""
+        """Continue from `step`, and run a round after the next update, whatever the ranks have agreed before."""
         self._resumed_step = max(self._resumed_step, step)
         self.is_impatient, self._begun = True, (step, self._ages.now_s)
 
@@ -93,13 +93,13 @@ class TeacherRounds:
 
     @property
     def expired(self) -> frozenset[str]:
-        """The teachers that exceed a limit."""
+        """The teachers that exceed a staleness limit, or whose key has been revoked."""
         return self._limits.expired
 
     @property
     def finished(self) -> frozenset[str]:
         """The teachers that have finished or can no longer publish, and whose last checkpoint has been loaded or refused.
-        Only rank 0 knows any."""
+        Only rank 0 has this information."""
         inbox = self._exchange.inbox() if self.is_rank_zero else ExchangeInbox()
         newest = inbox.newest
         return frozenset(
@@ -110,7 +110,7 @@ class TeacherRounds:
 
     @property
     def withdrawn(self) -> list[str]:
-        """The teachers that say that they can no longer publish. Only rank 0 knows any."""
+        """The teachers that have reported that they can no longer publish. It is empty except on rank 0."""
         if not (self.is_rank_zero and isinstance(self._exchange, PacedExchange)):
             return []
         return sorted(name for name, data in self._exchange.links().paces.items() if data == WITHDRAWN)
@@ -121,12 +121,13 @@ class TeacherRounds:
         return self._candidates.refused
 
     def only_teaches(self, name: str) -> bool:
-        """Whether the loaded checkpoint of this teacher is a finished model, whose steps and age mean nothing."""
+        """Whether the loaded checkpoint of this teacher is a finished model, whose step and age do not make it outdated."""
         return self._run_clock.told.get(name) == ONLY_TEACHING
 
     @property
     def has_news(self) -> bool:
-        """Whether a rank that need not agree with others should run a round now, because something has arrived."""
+        """Whether a site with a single rank should run a round now, because there is new input. It is False with several
+        ranks."""
         if self._ranks.world_size > 1:
             return False
         inbox = self._exchange.inbox()
@@ -148,7 +149,7 @@ class TeacherRounds:
         raise SecondTrainingError(finished.why + resumed, finished.new_run)
 
     def begin(self, step: int) -> None:
-        """Propose what this rank knows. The last round must have been concluded."""
+        """Begin a round with this rank's votes and status. The last round must have been concluded."""
         last_step, last_s = self._begun
         self._begun = step, self._ages.now_s
         is_slow = self._ages.now_s - last_s > SLOW_STEP_S * (step - last_step) > 0
@@ -173,7 +174,7 @@ class TeacherRounds:
         )
 
     def conclude(self, step: int) -> None:
-        """Carry out what the current round has decided, if there is one. Each step calls this before it publishes."""
+        """Apply the decisions of the current round, if there is one. Each step calls this before it publishes."""
         self._refuse_second_training(step)
         decision = self._agreement.conclude()
         if decision is None:
@@ -184,8 +185,8 @@ class TeacherRounds:
         self.is_impatient = status_message.is_slow
         self._run_clock.owes_exchange |= status_message.is_sign_of_life_due
         self._loaded.clear()
-        for verdict in self._gate.judge(decision.tally):
-            self._exchange.report(self._bank.event_of(verdict, step))
+        for gate_decision in self._gate.judge(decision.tally):
+            self._exchange.report(self._bank.event_of(gate_decision, step))
         self._gate.held_out_loss = status_message.held_out_loss
         *of_teachers, judges_all = decision.votes
         self._gate.judges_all_everywhere = bool(judges_all)
@@ -216,12 +217,12 @@ class TeacherRounds:
         """Load the checkpoints that the node holds as teachers. Waits until they are decoded."""
         self._resumed_step = max(self._resumed_step, step)
         self.conclude(step)
-        self.run(step)  # finds them
+        self.run(step)  # starts decoding the offers
         self._candidates.wait()
-        self.run(step)  # and loads them
+        self.run(step)  # loads them
 
     def _release_references(self) -> None:
-        """Of the teachers whose last candidate has been loaded, or who have had none."""
+        """Release the decoded checkpoints of the teachers whose last candidate has been loaded, or that have had none."""
         if self._series_exchange is not None:
             for name in self._bank.teachers.keys() - self.refused:
                 if self._candidates.version(name) is None:
@@ -234,7 +235,7 @@ class TeacherRounds:
         )
 
     def _apply_limits(self, status_message: TeacherStatus, step: int) -> None:
-        """Note how fresh the teachers are, and which of them exceed a limit."""
+        """Update the teachers' staleness and age, and report those that exceed a limit."""
         newest = status_message.newest
         for name, version in self._bank.versions.items():
             in_use_s, candidate_s = status_message.ages_s[name]
@@ -254,7 +255,8 @@ class TeacherRounds:
         elif vote is Vote.REFUSE:
             if (
                 self._bank.student.is_sharded
-            ):  # ranks that only decode their shards may not have noticed a fault
+                # Ranks that only decode their shards may not have detected the error.
+            ):
                 self._exchange.forget(offer.teacher)
             refusal = candidate.refusal or RefusedError("another rank refused it")
             reason = refusal.reason if isinstance(refusal, RefusedError) else "unreadable"

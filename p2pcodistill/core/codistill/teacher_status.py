@@ -23,7 +23,7 @@ class TeacherStatus(NamedTuple):
     newest: Mapping[str, Version]
     trusted_from: Mapping[str, Version]
     ages_s: Mapping[str, tuple[float, float]]
-    """How long ago the version in use was announced, and the candidate."""
+    """For each teacher, the seconds since its loaded version was announced, and since its candidate was."""
     held_out_loss: float | None
     is_slow: bool
     is_sign_of_life_due: bool = False
@@ -48,5 +48,5 @@ class TeacherStatus(NamedTuple):
 
 
 def max_status_bytes(teachers: Iterable[str]) -> int:
-    """The most bytes that a `TeacherStatus` about these `teachers` encodes to."""
+    """Return an upper bound for the encoded size of a `TeacherStatus` about these `teachers`."""
     return 64 + sum(_MAX_TEACHER_BYTES + 4 * len(name.encode()) for name in teachers)

@@ -24,23 +24,25 @@ from p2pcodistill.core.telemetry.training_events import (
 Number = float | Tensor
 """A float, or a tensor with one element."""
 MIN_COUNT_INTERVAL_S, MAX_COUNT_INTERVAL_S = 1.0, 30.0
-"""Within these limits, steps are counted after each hundredth of the time so far, so that a long run has a short log."""
+"""The step count is reported at intervals of 1% of the elapsed time, clamped to these limits, so that a long run has a short
+log."""
 NUM_SPEED_INTERVALS = 30
-"""A site that waits for its neighbours trains in bursts, so a single interval says little about the time left."""
+"""The speed is averaged over this many intervals, because a site that waits for its neighbours trains in bursts."""
 MIN_OUTAGE_S, OUTAGE_FACTOR = 10.0, 4.0
-"""A pause that is so long, and so many times longer than any before it, is an outage. It is left out of the speed, which
-would otherwise be far too low for many intervals. A pause that recurs counts from its second time on."""
+"""A pause is an outage if it exceeds `MIN_OUTAGE_S`, and `OUTAGE_FACTOR` times the longest earlier pause. An outage is
+excluded from the speed, which would otherwise be far too low for many intervals. A recurring pause is included from its
+second occurrence on."""
 MIN_TIME_INTERVAL_S, MAX_TIME_INTERVAL_S = 5.0, 120.0
-"""Within these limits, the breakdown of the time is reported after each twentieth of the time so far."""
+"""The time per activity is reported at intervals of 5% of the elapsed time, clamped to these limits."""
 
 
 def to_float(value: Number) -> float:
-    """`value`, which may need a gradient, as a float."""
+    """Return `value`, which may require a gradient, as a float."""
     return float(value.detach()) if isinstance(value, Tensor) else float(value)
 
 
 def tokens_per_s(before: int | None, now: int | None, duration_s: float) -> float | None:
-    """The speed between two counts of a site's tokens; None unless it has counted any."""
+    """Return the tokens per second between two token counts, or None if the site has counted no tokens."""
     return (now - (before or 0)) / duration_s if now and duration_s > 0 else None
 
 
@@ -51,28 +53,33 @@ class TimeLog:
         self, stopwatch: Stopwatch, report: Callable[[Event], None], clock: Callable[[], float]
     ) -> None:
         self._stopwatch, self._report, self._clock = stopwatch, report, clock
-        self._told = dict.fromkeys(ACTIVITIES, 0.0)
+        self._reported_s = dict.fromkeys(ACTIVITIES, 0.0)
         self._due_s: float | None = None
 
     def start(self) -> None:
-        """For a site whose clock is real."""
+        """Start the periodic reports."""
         self._due_s = self._clock() + MIN_TIME_INTERVAL_S
 
     def stop(self, step: int) -> None:
-        """The run is over: report the rest of its time."""
+        """Report the time that has not been reported yet, and stop reporting. Call this at the end of the run."""
         self._stopwatch.switch(None)
-        self.tell(step, is_last=True)
+        self.report_if_due(step, is_last=True)
         self._due_s = None
 
-    def tell(self, step: int, *, is_last: bool = False) -> None:
-        """Call this after each update, and while the site waits."""
+    def report_if_due(self, step: int, *, is_last: bool = False) -> None:
+        """Report the time per activity if that is due. Call this after each update, and while the site waits."""
         if self._due_s is None or (not is_last and self._clock() < self._due_s):
             return
-        # A GPU reports its teachers late, which takes some of the training back.
-        now = {each: max(told, self._stopwatch.seconds(each)) for each, told in self._told.items()}
-        if now != self._told:
-            self._report(TimeSpent(step, *(round(now[each] - self._told[each], 4) for each in ACTIVITIES)))
-        self._told = now
+        # The teachers' GPU time is measured late, and then subtracted from training. The reported totals must not decrease.
+        now = {
+            each: max(reported_s, self._stopwatch.seconds(each))
+            for each, reported_s in self._reported_s.items()
+        }
+        if now != self._reported_s:
+            self._report(
+                TimeSpent(step, *(round(now[each] - self._reported_s[each], 4) for each in ACTIVITIES))
+            )
+        self._reported_s = now
         self._due_s = self._clock() + min(
             max(MIN_TIME_INTERVAL_S, sum(now.values()) / 20), MAX_TIME_INTERVAL_S
         )
@@ -101,13 +108,12 @@ class TrainingLog:
         self._last_num_tokens = num_tokens
         self._has_begun, self._num_steps = False, 0
         self._longest_pause_s = 0.0
-        self._counts: deque[tuple[int, float, float]] = deque(
-            maxlen=NUM_SPEED_INTERVALS
-        )  # step, time, exchange
+        # The step, the time and the total exchange time at each count.
+        self._counts: deque[tuple[int, float, float]] = deque(maxlen=NUM_SPEED_INTERVALS)
 
     def count(self, step: int, exchange_s: float, *, is_last: bool) -> None:
-        """After every update: now and then, report the step and the speed. The first update does not count for that, since
-        it may compile the model, or wait for the other sites."""
+        """Call this after every update, to report the step and the speed periodically. The speed excludes the first update,
+        which may compile the model, or wait for the other sites."""
         now_s = self._clock()
         if self._counts:
             _, last_s, last_exchange_s = self._counts[-1]
@@ -121,7 +127,8 @@ class TrainingLog:
         self._counts.append((step, now_s, exchange_s))
 
     def _skip_outage(self, paused_s: float, interval_s: float) -> None:
-        """The last interval has included this pause. If that was an outage, move the earlier counts past it."""
+        """If the pause in the last interval was an outage, shift the earlier counts in time, so that the speed excludes
+        it."""
         if max(MIN_OUTAGE_S, OUTAGE_FACTOR * self._longest_pause_s) < paused_s < interval_s:
             moved = [(step, time_s + paused_s, exchange_s) for step, time_s, exchange_s in self._counts]
             self._counts = deque(moved, maxlen=NUM_SPEED_INTERVALS)
@@ -136,8 +143,8 @@ class TrainingLog:
         exchange_s: float,
         num_tokens: int | None = None,
     ) -> None:
-        """Report what is known after `step` updates. The exchange has taken `exchange_s` seconds in total, and the
-        updates have had `num_tokens`."""
+        """Report the losses and the speed after `step` updates. `exchange_s` and `num_tokens` are totals since the run
+        began."""
         self.begin()
         now_s = self._clock()
         if loss is not None:

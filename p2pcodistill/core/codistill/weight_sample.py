@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from p2pcodistill.core.models.sharding import has_shards
 
 Sample: TypeAlias = dict[str, Tensor]
-"""A few numbers of some trained tensors and running statistics, by name. It is empty for a sharded model."""
-_NUM_TENSORS, _NUM_NUMBERS = 4, 32
+"""A few values of some trainable tensors and running statistics, by name. It is empty for a sharded model."""
+_NUM_TENSORS, _NUM_VALUES = 4, 32
 
 
 class WeightFingerprinter:
@@ -25,7 +25,7 @@ class WeightFingerprinter:
         self._names: list[str] = []
 
     def take(self) -> Sample:
-        """Of the weights as they are now. It stays on their device, and does not wait for that."""
+        """Sample the present weights. The sample stays on their device, so this does not synchronise with the GPU."""
         if has_shards(self._model):
             return {}
         if not self._names:
@@ -35,22 +35,24 @@ class WeightFingerprinter:
             self._names = trained[:_NUM_TENSORS] + trained[_NUM_TENSORS:][-_NUM_TENSORS:] + means[-1:]
         weights = _readable((name, self._find(name)) for name in self._names)
         return {
-            name: each.detach().flatten()[:: each.numel() // _NUM_NUMBERS | 1].clone()
+            name: each.detach().flatten()[:: each.numel() // _NUM_VALUES | 1].clone()
             for name, each in weights.items()
         }
 
     def take_to_host(self) -> Sample:
-        """The same on the host, for which it waits once."""
+        """Like `take`, but copies the sample to the host, which synchronises once with each GPU."""
         sample = self.take()
         queued = {name: each.to("cpu", non_blocking=each.is_cuda) for name, each in sample.items()}
         for gpu in {each.device for each in sample.values() if each.is_cuda}:
             torch.cuda.current_stream(gpu).synchronize()
         return {
-            name: each.clone() for name, each in queued.items()
-        }  # thousands are kept, so they are not pinned
+            name: each.clone()
+            for name, each in queued.items()
+            # Clone out of pinned memory, because thousands of samples are kept.
+        }
 
     def _find(self, name: str) -> object:
-        """Searching all tensors for the few would take longer than anything else here."""
+        """Look up a tensor by its attribute path, which is much faster than the fallback of listing all tensors."""
         with contextlib.suppress(AttributeError):
             return operator.attrgetter(name)(self._model)
         return dict((*self._model.named_parameters(), *self._model.named_buffers())).get(name)
@@ -68,7 +70,8 @@ def _readable(named: Iterable[tuple[str, object]]) -> dict[str, Tensor]:
 
 
 def fingerprints_match(old: Sample, new: Sample) -> bool:
-    """The model may have been cast or moved, and a schedule-free optimizer rounds whenever it changes its mode."""
+    """Whether two samples are of the same weights. The comparison has a tolerance, because the model may have been cast or
+    moved, and a schedule-free optimizer causes rounding errors whenever it switches between train and eval mode."""
     return bool(new) and all(
         name in old
         and old[name].shape == each.shape

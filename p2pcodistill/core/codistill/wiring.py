@@ -49,35 +49,36 @@ from p2pcodistill.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class CodistillerOptions:
-    """The keywords of a codistiller. `p2pcodistill.join` describes those that it takes, too."""
+    """The keyword arguments of a codistiller. Those without a docstring here are described in `p2pcodistill.join`."""
 
     exchange: Exchange | None
     """The connection to the node; None for a student on its own."""
     teachers: Sequence[Mapping[str, float]]
-    """A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its positive
-    weight. There is a single table if the graph never changes, and none without teachers."""
+    """For each exchange interval, a mapping from the neighbours that are teachers then to their positive weights. The
+    mappings are cycled through. There is a single one if the graph is static, and none without teachers."""
     members: Sequence[str] = ()
     """The sites that a script may name besides the teachers."""
     num_students: int = 1
-    """The neighbours that learn from this student. If there are none, it publishes nothing."""
+    """The number of neighbours that learn from this student. If there are none, it publishes nothing."""
     clock: Callable[[], float] = time.monotonic
     """Monotonic seconds, for the age of teachers and the time of steps."""
     sleep: Callable[[float], None] | None = time.sleep
-    """None if nothing may wait, as in virtual time: the caller has to `poll` while the student `is_held`."""
+    """The sleep function. It is None if no call may block, as in virtual time: the caller then has to `poll` while the
+    student `is_held`."""
     end_update: Callable[[], None] | None = None
-    """For a script in virtual time: lets the time of the next update pass on the `clock`."""
+    """For a script in virtual time, a function that advances the `clock` by the duration of the next update."""
     process_group: dist.ProcessGroup | None = None
     """A gloo group of all ranks. By default, one is created if there is more than one rank."""
     snapshots_on_device: bool = False
-    """Whether what is published stays on the model's device, as with `frames.device`."""
+    """Whether published snapshots stay on the model's device, as with `frames.device`."""
     run: str = ""
     """The name of the run that the teachers' versions belong to."""
     shared: Predictions | None = None
-    """The predictions on shared examples, if these travel in place of weights."""
+    """The predictions on shared examples, if the sites exchange these instead of weights."""
     collaboration: Collaboration | None = None
-    """How the site works with the others; by default, it learns from `teachers`."""
+    """The training mode. By default, the site learns from its `teachers`."""
     progress: TrainingProgress | None = None
-    """Knows the length of the site's own training; by default, none is known."""
+    """Tracks the site's own progress. By default, the length of the training is unknown."""
     forward: Forward | None = None
     criterion: Criterion | None = None
     validate: Validate | None = None
@@ -105,7 +106,7 @@ class CodistillerComponents:
         config: CodistillationConfig,
         given: CodistillerOptions,
         report: Callable[[Event], None],
-        hears_stop: Callable[[], bool],
+        has_stop_request: Callable[[], bool],
     ) -> None:
         check_validate(given.validate)
         self._config, self._given, self._report = config, given, report
@@ -123,7 +124,7 @@ class CodistillerComponents:
         )
         stand_in = next((each.stand_in for each in self.strategies if each.stand_in is not None), None)
         self.exchanges_weights = stand_in is None
-        """False if predictions travel in their place."""
+        """False if the sites exchange predictions instead of weights."""
 
         part = ModelPart.of(model, given.published, config.local) if stand_in is None else stand_in.part
         if given.exchange is not None:
@@ -138,22 +139,23 @@ class CodistillerComponents:
         if given.exchange is not None and has_shards(student):
             _check_for_shards(config, has_predictions=stand_in is not None)
         warn = Warner(report, is_muted=ranks.rank > 0)
-        travelling = part if given.exchange is not None and stand_in is None else None
+        exchanged_part = part if given.exchange is not None and stand_in is None else None
         self.checks: list[Check] = []
-        """In the order in which they are called. The codistiller adds those of training."""
+        """The checks of the script, in the order in which they are called. The codistiller adds those that run during
+        training."""
         takes_weights = self.collaboration.writes_weights or any(
             each.tries_weights for each in self.strategies
         )
-        if travelling is not None:
+        if exchanged_part is not None:
             self.checks += checks_of_weights(part, ranks, self.optimizers, warn, takes_weights=takes_weights)
-        self.tensors = TensorChangeExplainer(travelling)
+        self.tensors = TensorChangeExplainer(exchanged_part)
         self.observer = UpdateObserver(
-            None if given.exchange is None else travelling or ModelPart(student),
+            None if given.exchange is None else exchanged_part or ModelPart(student),
             observes=ranks.rank == 0,
-            judges_writes=takes_weights and travelling is not None,
+            judges_writes=takes_weights and exchanged_part is not None,
             min_updates=config.min_interval_steps,
         )
-        self.stop_vote = StopVote(ranks, hears_stop, config.agreement_interval_steps, given.clock)
+        self.stop_vote = StopVote(ranks, has_stop_request, config.agreement_interval_steps, given.clock)
         self.collaboration.stop_vote = self.stop_vote
         no_teachers = TeacherBank(part, (), forward_stateless)
         timed_on = no_teachers.device if given.end_update is None else torch.device("cpu")
@@ -174,7 +176,7 @@ class CodistillerComponents:
         self.batches.set_outputs(given.outputs, class_axis=given.class_axis, criterion=given.criterion)
         for strategy in self.strategies:
             strategy.setup(context)
-        self.start = InitialWeightsTracker(context, self.collaboration, travelling)
+        self.start = InitialWeightsTracker(context, self.collaboration, exchanged_part)
         self.context = replace(context, fit=self.teaching.fit)
 
     def _with_teachers(self, config: CodistillationConfig, given: CodistillerOptions) -> Collaboration:
@@ -193,7 +195,7 @@ class CodistillerComponents:
         )
 
     def _context(self, student: nn.Module, no_teachers: TeacherBank, ranks: Ranks, warn: Warner) -> Context:
-        """That of a student on its own, as the collaboration completes it."""
+        """Build the context of a student without teachers, and let the training mode's `setup` complete it."""
         config, given, report = self._config, self._given, self._report
         no_gate = Gate(
             (), config.gate_margin, no_teachers.device, criterion=given.criterion, loss=config.loss
@@ -201,7 +203,7 @@ class CodistillerComponents:
         forward = (
             functools.partial(call_and_strip_metadata, given.forward) if given.forward else forward_stateless
         )
-        judge_of = functools.partial(
+        make_validator = functools.partial(
             Validator,
             ranks=ranks,
             forward=forward,
@@ -217,7 +219,7 @@ class CodistillerComponents:
             schedule=[],
             teachers=no_teachers,
             gate=no_gate,
-            judge=judge_of(no_teachers, no_gate),
+            judge=make_validator(no_teachers, no_gate),
             limits=StalenessLimits(config),
             ranks=ranks,
             link=None,
@@ -232,11 +234,11 @@ class CodistillerComponents:
             members=None if given.exchange is None else given.all_members,
         )
         context = self.collaboration.setup(alone, self.strategies)
-        return replace(context, judge=judge_of(context.teachers, context.gate))
+        return replace(context, judge=make_validator(context.teachers, context.gate))
 
 
 def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) -> None:
-    """Raise ConfigError for what only works if every rank has the whole model."""
+    """Raise ConfigError for options that only work if every rank has the whole model."""
     if has_predictions:
         raise ConfigError(
             "shared= needs the whole model on every rank: use DistributedDataParallel, or exchange weights"

@@ -188,7 +188,7 @@ def join(
         **options,
     )
     codistiller.report(FramesDescribed(has_predictions=predictions is not None))
-    codistiller.reporter.tells_progress = True
+    codistiller.reporter.reports_progress = True
     codistiller.times.start()
     codistiller.write_retries.patience_s = WRITE_PATIENCE_S
     if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart

@@ -217,7 +217,7 @@ class _HeadFit:
         for start in range(0, len(own_N), rows.batch_size):
             batch = slice(start, start + rows.batch_size)
             features_ND[batch] = self._layer.inputs(functools.partial(rows.logits_of, own_N[batch]))
-            if self._sums.hears_stop():
+            if self._sums.has_stop_request():
                 break
         yield from self._sums.pause_if_stopped()
         return _Read(

@@ -201,7 +201,7 @@ class Sums:
                 )
             self._sleep(POLL_S)
 
-    def hears_stop(self) -> bool:
+    def has_stop_request(self) -> bool:
         """During long work on a part: whether the node has asked this rank to stop. This counts as a sign of life."""
         return self._stop_vote is not None and self._stop_vote.wants_stop()
 

@@ -92,7 +92,7 @@ class Training:
         )
         self.codistiller = codistiller = self._join(join)
         self.report, self.warn = codistiller.report, codistiller.context.warn
-        codistiller.reporter.tells_progress = False
+        codistiller.reporter.reports_progress = False
         serve_validation(learner, codistiller)
         seed_random_states(spec.training.seed, reader)
         self.restarts = Restarts(

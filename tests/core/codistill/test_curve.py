@@ -37,7 +37,7 @@ class Script:
             clock=lambda: self.now_s,
             progress=TrainingProgress(500),
         )
-        self.codistiller.reporter.tells_progress = True
+        self.codistiller.reporter.reports_progress = True
 
     def train(self, num_steps: int, step_s: float = 0.1) -> SiteHistory:
         for _ in range(num_steps):

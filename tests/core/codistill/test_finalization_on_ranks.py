@@ -27,7 +27,7 @@ def rank_main(rank: int, folder: Path) -> None:
     for kind in (Site, Sharded):
         site = kind(board := MemoryBoard(), "a", "b").do("5 6")
         board.newest |= finished.newest
-        site.codistiller.hears_stop()  # a board only hands out what this rank has seen in its inbox
+        site.codistiller.has_stop_request()  # a board only hands out what this rank has seen in its inbox
         if rank == 0:
             site.codistiller.log(val_loss=30.0)
         assert site.do("finish close").loss() == pytest.approx(1, abs=0.06)

@@ -58,7 +58,7 @@ def test_a_site_without_a_step_only_teaches_and_keeps_its_model(has_published: b
 def test_a_site_that_is_stopped_before_its_first_step_does_not_pass_for_a_teacher(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Codistiller, "hears_stop", lambda _: True)
+    monkeypatch.setattr(Codistiller, "has_stop_request", lambda _: True)
     joined(linear(0), exchange := ScriptedExchange()).finish()
     assert OnlyTeaches() not in exchange.events
 

@@ -35,7 +35,7 @@ class Site:
             sleep=lambda _: self.stop(),
             result=ResultSpec(run_folder=folder, run="trial", site="berlin"),
         )
-        self.codistiller.reporter.tells_progress = True
+        self.codistiller.reporter.reports_progress = True
         self.states: list[RunState] = []
         self.codistiller.ending.subscribe_to_states(self.states.append)
 

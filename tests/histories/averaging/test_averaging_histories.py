@@ -86,7 +86,7 @@ def test_a_second_wait_for_a_site_that_is_gone_is_found(monkeypatch: pytest.Monk
     def forgetful(self: TeacherWait) -> list[str]:
         if self._absent and self._clock.published == 1 and self._phase != "end":
             self._absent.clear()
-            self._silences.clear()
+            self._stalls.clear()
         return training(self)
 
     monkeypatch.setattr(TeacherWait, "training", forgetful)

@@ -110,7 +110,7 @@ def sum_with_members(
 
 
 def _go_on(sums: Sums) -> None:
-    if sums.hears_stop():
+    if sums.has_stop_request():
         raise SystemExit(0)
 
 

@@ -118,7 +118,7 @@ class ExactFit:
         self._num_sums, left_out = summed.num_sums, self._lacking(summed)
         if self._training.is_rank_zero:
             for _ in ExactEnding(self._training, rows, summed, left_out, self._labels).save():
-                self._training.codistiller.hears_stop()  # a sign of life
+                self._training.codistiller.has_stop_request()  # a sign of life
         cohort = summed.result[0]
         for name in sorted(cohort.grids.keys() - cohort.rounding_steps.keys()):
             self._training.warn(f"{rows.name_of(name)!r} has {ROUNDED} slightly at this site, since {ODD}")
