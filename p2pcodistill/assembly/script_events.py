@@ -6,6 +6,7 @@ from dataclasses import field
 from typing import Any
 
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.words import named
 
 
 class ScriptCompared(Event, name="script-compared"):
@@ -40,4 +41,4 @@ class FiguresAwaited(Event, name="figures-awaited"):
     @property
     def in_words(self) -> str:
         """For the node's output."""
-        return f"stays up to {self.timeout_s:,.0f} s (linger_s) for the last figures of {', '.join(self.members)}"
+        return f"stays up to {self.timeout_s:,.0f} s (linger_s) for the last figures of {', '.join(map(named, self.members))}"

@@ -15,7 +15,7 @@ from p2pcodistill.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.waits import wait_in_words
-from p2pcodistill.core.words import duration, printable
+from p2pcodistill.core.words import duration, named, printable
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 from p2pcodistill.own_model.events import BaselineAdvanced
 from p2pcodistill.results.events import LONE
@@ -368,18 +368,20 @@ class Overview:
             same = _by_consensus(self.members).get(consensus.digest, [])
             where = "all members" if len(same) == len(self.members) else ", ".join(same)
             notes.append(
-                f"The consensus model {consensus.digest} is the average of {', '.join(consensus.members)}{lacking}."
+                f"The consensus model {consensus.digest} is the average of "
+                f"{', '.join(map(named, consensus.members))}{lacking}."
                 + (f" It is the same at {where}." if len(same) > 1 else "")
             )
         tests = {of.name: of.card.test for of in self.members if of.card and of.card.test}
         if tests and (silent := [of.name for of in self.members if of.name not in (*tests, *self.relays)]):
             notes.append(
-                f"No test metrics have arrived from {', '.join(silent)}. A site publishes them when it ends, if it has "
+                f"No test metrics have arrived from {', '.join(map(named, silent))}. A site publishes "
+                "them when it ends, if it has "
                 '"test" in cards.fields and at least cards.min_rows test examples.'
             )
         if cut := [name for name, test in tests.items() if test.is_cut]:
             notes.append(
-                f"Not all metrics fit on the cards of {', '.join(cut)}: their own reports have the rest."
+                f"Not all metrics fit on the cards of {', '.join(map(named, cut))}: their own reports have the rest."
             )
         return notes
 
@@ -488,7 +490,7 @@ def _by_consensus(members: Iterable[MemberOverview]) -> dict[str, list[str]]:
 
 
 def _groups_in_words(groups: Mapping[str, Sequence[str]]) -> str:
-    return "; ".join(f"{digest} at {', '.join(names)}" for digest, names in groups.items())
+    return "; ".join(f"{digest} at {', '.join(map(named, names))}" for digest, names in groups.items())
 
 
 def _problems(state: SiteState, members: Sequence[MemberOverview]) -> Iterable[str]:
@@ -498,17 +500,17 @@ def _problems(state: SiteState, members: Sequence[MemberOverview]) -> Iterable[s
     yield from (f"{site} {result_news(event)}" for event in state.untested.values())
     for kind in ("withheld", "scores"):
         if withheld := state.notices.get(f"{kind} {site}"):
-            yield f"at {site}, {withheld}"
+            yield f"at {named(site)}, {withheld}"
     if state.state in ("stopped", "killed") and state.owes_comparison:
         what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "personalised model"
         yield f"{site} was stopped before its {what} was done: run its node again"
     if state.last_crash is not None:
-        yield printable(f"the workers of {site} {state.last_crash.how}{state.last_crash.last_words}")
+        yield printable(f"the workers of {named(site)} {state.last_crash.how}{state.last_crash.last_words}")
     if state.unpublished is not None:
         yield f"{site} could not publish {state.unpublished}"
     yield from (f"{site} has not reached a peer; {absence}" for absence in state.refusals.open_absences[-1:])
     if state.refusals.last_open:
-        yield f"the last refusal at {site}: {state.refusals.last_open}"
+        yield f"the last refusal at {named(site)}: {state.refusals.last_open}"
     for member in members:
         progress = member.card and member.card.progress
         if member.failure and not state.is_exact:

@@ -37,7 +37,7 @@ from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.private import make_private
 from p2pcodistill.core.series.teachers import SeriesReader
-from p2pcodistill.core.words import aligned_lines
+from p2pcodistill.core.words import aligned_lines, named
 from p2pcodistill.errors import RefusedError, UserError
 
 _SPARE_BYTES = 1 << 30
@@ -328,14 +328,16 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Manifest]:
     if not own:
         held = ", ".join(sorted({manifest.origin for manifest in frames})) or "nobody"
         asked = (
-            f"{store} has no frames of {origin}," if origin else f"choose a site with --origin: {store} has"
+            f"{store} has no frames of {named(origin)},"
+            if origin
+            else f"choose a site with --origin: {store} has"
         )
         raise UserError(f"{asked} {'but ' if origin else 'frames '}of {held}")
     chain = shortest_chain(own)
     if not chain:
-        raise UserError(f"{store} has no keyframe of {origin}, so its frames cannot be decoded")
+        raise UserError(f"{store} has no keyframe of {named(origin)}, so its frames cannot be decoded")
     if chain[-1].log_length:
-        raise UserError(f"the frames of {origin} are {_SPARSE}")
+        raise UserError(f"the frames of {named(origin)} are {_SPARSE}")
     for manifest in chain:
         if digest_chunks(frames[manifest], manifest.chunk_bytes) != manifest.chunk_digests:
             raise UserError(f"{frames[manifest]} is damaged: it does not match its manifest")

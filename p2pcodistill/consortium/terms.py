@@ -13,6 +13,7 @@ from p2pcodistill.cards.config import FIELDS, FIGURES
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.core.runfolder import flatten
+from p2pcodistill.core.words import named
 from p2pcodistill.training.config.common_keys import pretrained_of
 from p2pcodistill.training.config.sum_terms import what_is_defended, what_is_summed
 from p2pcodistill.training.config.sums import is_exact
@@ -141,7 +142,7 @@ def _what_is_served(config: NodeConfig) -> Iterator[str]:
         if table.density is not None:
             yield "with the same setting, the sum of all members' steps, for a member that joins or was long away"
     if table.initial_weights_from is not None:
-        yield f"the initial weights of {table.initial_weights_from}, as everybody's start"
+        yield f"the initial weights of {named(table.initial_weights_from)}, as everybody's start"
 
 
 def _what_leaves(config: NodeConfig) -> Iterator[str]:

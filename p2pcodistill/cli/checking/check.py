@@ -27,7 +27,7 @@ from p2pcodistill.core.runfolder import RunPaths, is_bound, is_locked, require_a
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import check_address, split_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
-from p2pcodistill.core.words import run_named
+from p2pcodistill.core.words import named, run_named
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 
 _MAX_LISTED = 50
@@ -131,7 +131,7 @@ def _require_address(peer: PeerConfig) -> None:
         if peer.address is not None:
             check_address(peer.address, listen=False)
     except AddressError as error:
-        raise AddressError(f"the address of {peer.name}: {error}") from None
+        raise AddressError(f"the address of {named(peer.name)}: {error}") from None
 
 
 def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterator[str]:

@@ -17,6 +17,7 @@ from p2pcodistill.consortium.site_file import set_key
 from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.runfolder import stage_of
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import RollbackConfig
 from p2pcodistill.federated.global_model.rules import recorded_rollback
@@ -170,6 +171,6 @@ def _with(table: Any, changes: dict[str, int]) -> dict[str, Any]:
 def _tell_of_privacy(config: NodeConfig) -> None:
     if config.privacy is not None:
         tell(
-            f"The privacy budget of {config.name} is for the whole run, so it only makes the steps that are left of that. "
-            "No stage or rollback gives any back."
+            f"The privacy budget of {named(config.name)} is for the whole run, so it only makes the steps that are left of "
+            "that. No stage or rollback gives any back."
         )

@@ -11,6 +11,7 @@ from p2pcodistill.consortium.commands.rollback import WayBack
 from p2pcodistill.consortium.commands.signing import Signing, signing, warn_of_addresses
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import RollbackConfig
 
@@ -65,7 +66,7 @@ def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) 
     tell(way.cost(digest))
     if (giver := lead.run_file.settings["global_model"].get("initial_weights_from")) in names:
         tell(
-            f"The initial weights of {giver} stay the run's start. To be rid of them, begin a run with another name."
+            f"The initial weights of {named(giver)} stay the run's start. To be rid of them, begin a run with another name."
         )
     if options.dry_run:
         return None

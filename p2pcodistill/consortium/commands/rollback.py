@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.checkpoints.retention import unabandoned
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
@@ -41,8 +42,8 @@ class WayBack:
         found = self._store.find(digest)
         if names := found.manifest.owed_to(self._withdrawals):
             raise ConfigError(
-                f"the checkpoint {found.digest} holds work of {', '.join(names)}, and no rollback undoes a revocation: "
-                "choose an earlier one"
+                f"the checkpoint {found.digest} holds work of {', '.join(map(named, names))}, and no rollback undoes a "
+                "revocation: choose an earlier one"
             )
         return found.digest
 

@@ -30,6 +30,7 @@ from p2pcodistill.consortium.study.documents import (
     Stage,
     StudyStanding,
 )
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 
 RunState: TypeAlias = Literal["queued", "waiting", "running", "complete", "incomplete", "cancelled"]
@@ -159,7 +160,9 @@ def outcome_in_words(run: str, state: RunState, failures: Mapping[str, str]) -> 
 
 def pause_in_words(pauses: Mapping[str, tuple[int, int]], lead_file: Path | None) -> str:
     """Why the queue is paused, and how to go on. Only the lead has a `lead_file`."""
-    why = ", and ".join(f"runs {one} and {two} have failed at {site}" for site, (one, two) in pauses.items())
+    why = ", and ".join(
+        f"runs {one} and {two} have failed at {named(site)}" for site, (one, two) in pauses.items()
+    )
     if lead_file is None:
         return (
             f"The queue is paused, since {why}. Once that is mended, the lead goes on with `submit --resume`."

@@ -26,6 +26,7 @@ from p2pcodistill.core.checkpoint.manifest import (
 from p2pcodistill.core.gossip.messages import Announce, CatchUp
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.transport.rate_limit import TokenBucket
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import (
     FloodedError,
     MalformedError,
@@ -186,7 +187,7 @@ class Announcements:
             and known.body != signed.body
         ):
             raise ReplayedError(
-                f"two different checkpoints of {origin} claim to be step {signed.version.step} of incarnation "
+                f"two different checkpoints of {named(origin)} claim to be step {signed.version.step} of incarnation "
                 f"{signed.version.incarnation}: are two nodes using its identity?"
             )
         return self._note(origin, (signed,), now_s)

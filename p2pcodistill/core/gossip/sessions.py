@@ -40,6 +40,7 @@ from p2pcodistill.core.gossip.statements import Statements
 from p2pcodistill.core.telemetry import node_events
 from p2pcodistill.core.transport.base import RefusalCause
 from p2pcodistill.core.transport.rate_limit import TokenBucket
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import (
     FloodedError,
     HelloMismatchError,
@@ -386,7 +387,7 @@ class Sessions:
         record.broken_s = now_s
         if record.num_broken <= MAX_BROKEN_CHAINS:
             return []
-        why = f"{record.num_broken} chains of {origin} in a row could not be applied"
+        why = f"{record.num_broken} chains of {named(origin)} in a row could not be applied"
         refused = Report(node_events.Refused(origin, MalformedError.reason, why))
         return [refused, *self.blame(origin, MalformedError.reason, MAX_REFUSALS, now_s)]
 

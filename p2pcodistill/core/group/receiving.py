@@ -39,6 +39,7 @@ from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.series.decoding import ChainDecoder
 from p2pcodistill.core.series.owners import FragmentOwners
 from p2pcodistill.core.series.teachers import TeacherDecoder, TeacherFragments
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import (
     MalformedError,
     OtherArchitectureError,
@@ -407,7 +408,7 @@ class FrameReceiver:
             with self._machine.create(path) as file:
                 frame = write(file)
         except Exception as error:  # such as a full disk: the chain will do for a while
-            note(f"the checkpoint of {teacher} could not be written as a keyframe: {error}")
+            note(f"the checkpoint of {named(teacher)} could not be written as a keyframe: {error}")
             return
         self._send(
             ReferenceReady(

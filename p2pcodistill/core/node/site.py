@@ -65,7 +65,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.core.transport.base import Closed, Opened, Received, RefusalCause, Rejected, TransportEvent
 from p2pcodistill.core.transport.refusals import RefusalLog
-from p2pcodistill.core.words import next_run_name, run_named
+from p2pcodistill.core.words import named, next_run_name, run_named
 from p2pcodistill.errors import (
     MalformedError,
     NoRoomError,
@@ -492,7 +492,7 @@ class SiteRuntime:
         why = quota.why_too_small(self._store.room_bytes, num_fp16_bytes, len(teachers))
         self._fitting = held if why is None else held - {origin}
         if why is not None and origin not in teachers:
-            raise OversizedError(f"this site cannot also pass on the checkpoints of {origin}: {why}")
+            raise OversizedError(f"this site cannot also pass on the checkpoints of {named(origin)}: {why}")
 
     def _flush_store(self, frame_id: str, num_bytes: int) -> None:
         """Write to disk in the background while the rest of the frame arrives, so that little is left to do at the end."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.words import printable
+from p2pcodistill.core.words import named, printable
 
 
 class ConsensusSaved(Event, name="consensus-saved"):
@@ -20,8 +20,11 @@ class ConsensusSaved(Event, name="consensus-saved"):
     @property
     def in_words(self) -> str:
         """What follows the site's name."""
-        lacking = f", without {', '.join(self.missing)}" if self.missing else ""
-        told = f"the consensus model {self.digest} is in {self.path}: the mean of {', '.join(self.members)}{lacking}"
+        lacking = f", without {', '.join(map(named, self.missing))}" if self.missing else ""
+        told = (
+            f"the consensus model {self.digest} is in {self.path}: the mean of "
+            f"{', '.join(map(named, self.members))}{lacking}"
+        )
         told += f"; it lacks {self.left_out}, and is tested with this site's own" if self.left_out else ""
         return printable(told, max_characters=4000)
 
@@ -34,4 +37,6 @@ class KeptWeightsAwaited(Event, name="kept-weights-awaited"):
     @property
     def in_words(self) -> str:
         """What follows the site's name."""
-        return printable(f"waits for the final weights of {', '.join(self.members)}", max_characters=4000)
+        return printable(
+            f"waits for the final weights of {', '.join(map(named, self.members))}", max_characters=4000
+        )

@@ -32,6 +32,7 @@ from p2pcodistill.core.telemetry.node_events import (
     Refused,
 )
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError
 from p2pcodistill.federated.cross_site.download import KeptDownload
 from p2pcodistill.federated.cross_site.folder import (
@@ -400,7 +401,9 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._retry_later(peer, file)
         reason = error.reason if isinstance(error, RefusedError) else NoRoomError.reason
         await self.site.report(
-            Refused(peer, reason, f"cannot take the kept weights of {member} from {peer}: {error}")
+            Refused(
+                peer, reason, f"cannot take the kept weights of {named(member)} from {named(peer)}: {error}"
+            )
         )
 
     def _retry_later(self, peer: str, file: KeptFile) -> None:

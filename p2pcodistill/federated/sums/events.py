@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.words import named
 
 SCORES_SUM = "scores of the model"
 """How the title of an evaluation's sum begins. The model's digest follows."""
@@ -163,8 +164,8 @@ def sum_in_words(event: SumAwaited | SumTaken, *, is_exact: bool = False) -> str
             return f"goes on without {absent}, which did not come in time" if absent else None
         if (event.number or not event.members) and not event.absent:
             return None
-        without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""
-        return f"has the sum {event.title!r} of {', '.join(event.members) or 'nobody'}{without}"
+        without = f"; {', '.join(map(named, event.absent))} did not come in time" if event.absent else ""
+        return f"has the sum {event.title!r} of {', '.join(map(named, event.members)) or 'nobody'}{without}"
     if event.wait_s is not None:
         how_long = f"for at most {event.wait_s:g} s"
     elif event.have_added:
@@ -177,7 +178,7 @@ def sum_in_words(event: SumAwaited | SumTaken, *, is_exact: bool = False) -> str
             "revoke --keep`"
         )
     what = "the sums" if is_exact else f"the sum {event.title!r}"
-    told = f"waits for {', '.join(event.members)} to add to {what}, {how_long}"
+    told = f"waits for {', '.join(map(named, event.members))} to add to {what}, {how_long}"
     if event.title.startswith(SCORES_SUM):
         told += ". A member that evaluates another model adds to another sum: all need the same one"
     if event.elsewhere:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
 from p2pcodistill.core.identity import KEY_BYTES
+from p2pcodistill.core.words import named
 from p2pcodistill.federated.sums import masks
 from p2pcodistill.federated.sums.asking import BRIEFLY, FOR_ALL, SumAnswered, SumAsked
 from p2pcodistill.federated.sums.contributors import Contributors
@@ -306,6 +307,8 @@ def _outvoted(sum_id: SumId, tally: Tally, form: str, among: set[str]) -> str | 
     most_alike = forms[form] + len(among - tally.entries.keys())
     for rival in forms:
         if rival != form and forms[rival] >= most_alike:
-            names = ", ".join(sorted(name for name, entry in tally.entries.items() if entry.form == rival))
+            names = ", ".join(
+                named(name) for name in sorted(tally.entries) if tally.entries[name].form == rival
+            )
             return other_form(sum_id, form, f"at {names}, it is {rival}")
     return None

@@ -10,7 +10,7 @@ from statistics import fmean
 from p2pcodistill.cards.overview import UNTESTED, verdict_of
 from p2pcodistill.consortium.study.report.results import MeanAndRange, Replicates, StudyResults
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
-from p2pcodistill.core.words import counted
+from p2pcodistill.core.words import counted, named
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.results.status import figure_in_words
@@ -104,7 +104,9 @@ class StudyComparison:
         """All its cells are of the same sites and runs, or they could not be compared."""
         if len(sites := group.covered(self.figure)) < 2:
             return []
-        whom = f"the {len(sites)} that train" if {*sites} == {*group.trainers} else ", ".join(sites)
+        whom = (
+            f"the {len(sites)} that train" if {*sites} == {*group.trainers} else ", ".join(map(named, sites))
+        )
         spreads = [group.spread(prefix + self.figure, sites) for prefix in MODELS]
         return [f"mean of {whom}", *(figure_in_words(of.mean) if of else ABSENT for of in spreads), "", ""]
 

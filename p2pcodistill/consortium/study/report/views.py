@@ -18,7 +18,7 @@ from p2pcodistill.consortium.study.report.comparison import StudyComparison
 from p2pcodistill.consortium.study.report.results import Replicates, StudyResults
 from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.files.private import make_folder
-from p2pcodistill.core.words import counted, printable
+from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.errors import escaped
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
@@ -169,10 +169,10 @@ def _alerts(results: StudyResults) -> Iterator[str]:
     runs += [run for run in results.study.runs if run.state == "running"]
     for site, why in dict.fromkeys(pair for run in runs for pair in run.doubts.items()):
         numbers = [run.number for run in runs if run.doubts.get(site) == why]
-        yield f"The figures of {_runs(numbers)} are in doubt because of {site}: {why}. Its node names the file."
+        yield f"The figures of {_runs(numbers)} are in doubt because of {named(site)}: {why}. Its node names the file."
     for result in results.runs:
         for site, why in result.awaited.items():
-            yield f"Run {result.run.number} waits for {site}: {why}."
+            yield f"Run {result.run.number} waits for {named(site)}: {why}."
     if results.study.pauses:
         yield pause_in_words(results.study.pauses, results.study.lead_file)
 
@@ -183,7 +183,7 @@ def _notes(results: StudyResults) -> Iterator[str]:
     for result in results.runs:
         run = result.run
         yield from (
-            f"Run {run.number} is incomplete because of {site}: {why}."
+            f"Run {run.number} is incomplete because of {named(site)}: {why}."
             for site, why in result.failures.items()
         )
         if run.number in repeats:
@@ -192,7 +192,7 @@ def _notes(results: StudyResults) -> Iterator[str]:
             file = shlex.quote(os.path.relpath(study.lead_file))
             yield f"To repeat run {run.number}: p2pcodistill submit {file} --repeat {run.number}"
         if result.outstanding:
-            yield f"The last figures of run {run.number} have yet to come from {', '.join(result.outstanding)}."
+            yield f"The last figures of run {run.number} have yet to come from {', '.join(map(named, result.outstanding))}."
     yield from _scripts(results)
     for site, why in dict.fromkeys(pair for result in results.runs for pair in result.untested.items()):
         numbers = [of.run.number for of in results.runs if of.untested.get(site) == why]
@@ -205,7 +205,8 @@ def _notes(results: StudyResults) -> Iterator[str]:
             whom.append(site if len(numbers) == len(lacking) else f"{site} for {_runs(numbers)}")
         if whom:
             yield (
-                f"No {kind} figures have come from {', '.join(whom)}. A site tells them if, during the run, it has "
+                f"No {kind} figures have come from {', '.join(map(named, whom))}. A site tells them if, "
+                "during the run, it has "
                 f'"{field}" in cards.fields, and its script {how} with at least cards.min_rows examples.'
             )
 

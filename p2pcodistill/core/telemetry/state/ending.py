@@ -65,8 +65,8 @@ def cautions_of(state: CoreState) -> list[str]:
         if _was_never_used(state, name) and not (teacher.num_unmoved or _has_given_weights(state, name))
     ]:
         told.append(
-            f"it has not used the predictions of {', '.join(unused)}: add what codistiller.loss returns to the training "
-            "loss, or pass --average"
+            f"it has not used the predictions of {', '.join(map(named, unused))}: add what codistiller.loss returns to the "
+            "training loss, or pass --average"
         )
     if count := sum(teacher.num_unvalidated for teacher in teachers.values()):
         told.append(
@@ -173,7 +173,7 @@ def _of_exchange(state: CoreState) -> ExchangeOutcome:
         why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""
         has_reason = state.unpublished or state.only_evaluates
         advice = "" if has_reason else ": call step() after every update, and finish() at the end"
-        told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
+        told.append(f"it published nothing for {', '.join(map(named, state.students))}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
     return ExchangeOutcome(tuple(map(whole, told)), is_fault)
 
@@ -185,7 +185,7 @@ def _of_teaching(state: CoreState) -> ExchangeOutcome:
     if not state.num_published:
         why = f": the attempt failed at {state.unpublished}" if state.unpublished else ""
         return ExchangeOutcome(
-            (whole(f"it published nothing for {', '.join(state.students)}{why}"),), is_fault=True
+            (whole(f"it published nothing for {', '.join(map(named, state.students))}{why}"),), is_fault=True
         )
     if lacking := ", ".join(map(named, state.awaited_students)):
         return ExchangeOutcome(
@@ -203,12 +203,13 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         return None
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)
-    never = f"it never learnt from {name}: "
+    never = f"it never learnt from {named(name)}: "
     # A site that is far behind, such as a small one that has finished, teaches as long as it is of use.
     if teacher.gated and not teacher.is_outdated and num_taught < _MIN_TAUGHT_RATIO * num_usable:
         return Shortfall(
-            f"it learnt next to nothing from {name}: the gate kept it out after {num_taught} of {num_usable} steps, as "
-            f"{teacher.gated}; compare the data, classes and vocabulary of both sites, or raise codistillation.gate_margin",
+            f"it learnt next to nothing from {named(name)}: the gate kept it out after {num_taught} of {num_usable} steps, "
+            f"as {teacher.gated}; compare the data, classes and vocabulary of both sites, or raise "
+            "codistillation.gate_margin",
             is_fault=False,
         )
     # A script that logs nothing does not tell its steps.
@@ -223,8 +224,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         return Shortfall(never + teacher.refused_in_words, is_fault=True)
     if teacher.expired:
         return Shortfall(
-            f"{never}its checkpoints were too old when they arrived ({teacher.expired}); raise the limit, or let {name} "
-            "publish more often",
+            f"{never}its checkpoints were too old when they arrived ({teacher.expired}); raise the limit, or let "
+            f"{named(name)} publish more often",
             is_fault=False,
         )
     if teacher.was_idle and not num_usable and (teacher.first_step or 0) < state.step:
@@ -258,13 +259,14 @@ def _why_not_averaged(state: CoreState, teacher: TeacherState) -> str:
 
 def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Shortfall:
     """A checkpoint that is refused by the node is not known to have been announced, so a refusal comes before all else."""
-    never, refusal = f"it never learnt from {name}: ", state.refusals.cause_from(name)
+    never, refusal = f"it never learnt from {named(name)}: ", state.refusals.cause_from(name)
     was_announced = teacher.announced is not None and not teacher.is_announced_late
     was_reached = name in state.peers.known or name in state.peers.relays
     if refusal is not None and (was_announced or (was_reached and refusal.reason not in ABSENCES)):
         label = "" if refusal.reason in ABSENCES else "refused as "
         advice = (
-            f"; compare the identity that is listed for {name} here with what `p2pcodistill keygen {name}` prints there"
+            f"; compare the identity that is listed for {named(name)} here with what `p2pcodistill "
+            f"keygen {name}` prints there"
             if refusal.reason == SignatureError.reason
             else ""
         )
@@ -273,11 +275,13 @@ def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Sho
             refusal.reason in _TO_CORRECT,
         )
     together = "start the sites together, or let them wait longer for each other (--wait SECONDS)"
-    burn_in = f", lower the codistillation.burn_in_steps of {name}" if state.learning.burn_in_steps else ""
+    burn_in = (
+        f", lower the codistillation.burn_in_steps of {named(name)}" if state.learning.burn_in_steps else ""
+    )
     if was_announced:
         return Shortfall(
             f"{never}its first checkpoint had not arrived when training ended; train for longer{burn_in}, or see whether "
-            f"the link or the max_upload_mbit of {name} is too slow for it",
+            f"the link or the max_upload_mbit of {named(name)} is too slow for it",
             is_fault=False,
         )
     if name in state.learning.met_peers or name in state.peers.relays:

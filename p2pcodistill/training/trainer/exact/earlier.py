@@ -8,6 +8,7 @@ from pathlib import Path
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, GLOBAL_MODEL_FILE, RECOMMENDATION_FILE, RunPaths
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.migrations.run_folder import name_of_earlier_fit
 from p2pcodistill.training.tasks.model_folder import read_json
@@ -42,8 +43,8 @@ def keep_earlier_fit(spec: GroupSpec) -> Path | None:
         if stands and (retired := members.intersection(spec.former.retired)):
             raise ConfigError(
                 f"the fit in {model} is finished, and stays as an earlier release made it. A new one would lack the rows "
-                f"of {', '.join(sorted(retired))}, and show their totals by difference: for that, see `p2pcodistill "
-                "continue --help`"
+                f"of {', '.join(map(named, sorted(retired)))}, and show their totals by difference: for that, see "
+                "`p2pcodistill continue --help`"
             )
     kept = RunPaths(model.parent).aside / name_of_earlier_fit((model / COEFFICIENTS_FILE).read_bytes())
     if not kept.exists():
