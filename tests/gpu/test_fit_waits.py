@@ -30,5 +30,5 @@ def test_the_search_for_a_temperature_adds_no_wait(
             site.loss(*batch)
     site.train(12, validates=False, batch=batches[0])
     gpu.waits.clear()
-    site.codistiller._teaching.fit._fit_by_judge(12, {"a": 1000})
+    site.codistiller._teaching.fit._fit_on_validation(12, {"a": 1000})
     assert 0 < len(gpu.waits) <= max_waits

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 _NUM_LISTED = 12
 
 Evaluate: TypeAlias = Callable[[], float]
-"""Returns the student's loss on validation data as it is then; the value on rank 0 counts."""
+"""Returns the validation loss of the student's current weights. Only the value on rank 0 is used."""
 Teachers: TypeAlias = Collection[str] | Mapping[str, float]
 """The names of some teachers, or their weights by name."""
 
@@ -66,7 +66,7 @@ def unmeasured() -> float:
 
 
 def require_members(names: Iterable[str], members: Sequence[str], argument: str) -> None:
-    """Raise ConfigError unless all `names` in this `argument` of the script's are `members`."""
+    """Raise ConfigError unless all `names`, which the script passed as `argument`, are `members`."""
     for name in names:
         if name not in members:
             listed = ", ".join(map(repr, members[:_NUM_LISTED])) + ", ..." * (len(members) > _NUM_LISTED)
@@ -80,11 +80,11 @@ class StrategyLink(Protocol):
 
     @property
     def start(self) -> InitFingerprint:
-        """The weights that the student began with."""
+        """The fingerprint of the student's initial weights."""
 
     @property
     def start_frame(self) -> InitialKeyframe | None:
-        """On rank 0: all of those weights, if the site has kept them."""
+        """On rank 0, the student's complete initial weights, if the site has stored them."""
 
     @property
     def run_clock(self) -> RunClock:
@@ -92,7 +92,7 @@ class StrategyLink(Protocol):
 
     @property
     def rollbacks(self) -> RollbackMarks:
-        """Whose weights lack the other sites' training."""
+        """Tracks which sites have rolled back to earlier weights, which lack the other sites' training."""
 
     @property
     def newest(self) -> Mapping[str, Version]:
@@ -104,63 +104,66 @@ class StrategyLink(Protocol):
 
     @property
     def refused(self) -> frozenset[str]:
-        """The teachers whose last checkpoint that arrived was refused; the same on every rank."""
+        """The teachers whose latest received checkpoint was refused. It is the same on every rank."""
 
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop."""
 
     def sync(self, step: int) -> None:
-        """On every rank: agree on what has arrived, and load what is ready. Does not wait for the network.
+        """Agree among the ranks on which checkpoints have arrived, and load those that are ready. All ranks have to call
+        this. It does not wait for the network.
 
         Args:
-            step: The steps that the student has made.
+            step: The number of completed optimizer steps.
         """
 
     def hold(self, teachers: Collection[str]) -> None:
-        """On every rank: load no newer checkpoints of these `teachers`, until the next call.
+        """Load no newer checkpoints of these `teachers` until the next call. All ranks have to call this.
 
         Args:
-            teachers: Their names, in place of those of the last call.
+            teachers: The teachers' names. They replace the names of the previous call.
         """
 
     def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
-        """On every rank, after `sync`: wait by `codistillation.wait_s` for the last weights of some teachers.
+        """Check whether to keep waiting for the final weights of some teachers, as `codistillation.wait_s` allows. All
+        ranks have to call this, after `sync`.
 
         Args:
-            step: The steps that the student has made.
-            teachers: Those whose last weights are of use.
+            step: The number of completed optimizer steps.
+            teachers: The teachers whose final weights are needed.
 
         Returns:
-            Whether any of them is still training, and has not been given up.
+            Whether any of them is still training, and the wait for it has not timed out.
         """
 
     def optimizers(self) -> Optimizers:
         """The script's optimizers.
 
         Returns:
-            Those that `join` was given, or else those that have made steps since.
+            The optimizers that were passed to `join`, or else those that have made a step since then.
         """
 
     def follows_moves(self) -> bool:
-        """On every rank: whether `note_move` has anything to do.
+        """Check whether `note_move` has to be called. All ranks have to call this.
 
         Returns:
-            Whether any rank has such copies of the student's tensors.
+            Whether any rank keeps a moving average of the student's tensors.
         """
 
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
-        """Say that a strategy has changed the student's tensors, so that copies of them follow at once: a published moving
-        average, and that of a schedule-free optimizer.
+        """Apply a strategy's change of the student's tensors to their moving averages, too: the published average, and
+        the average of a schedule-free optimizer.
 
         Args:
-            amounts: What it has added, by the tensor's name.
+            amounts: The delta that the strategy adds to each tensor, by name.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What a strategy works with. Versions, the gate's verdicts and the limits are the same on every rank."""
+    """The objects that a strategy can use. The teachers' versions, the gate's decisions and the staleness limits are the
+    same on every rank."""
 
     model: nn.Module
     """The student, without wrappers such as DDP."""
@@ -169,51 +172,53 @@ class Context:
     schedule: Sequence[Mapping[str, float]]
     """The teachers and their weights, in one table for each exchange interval. Empty without teachers."""
     teachers: TeacherBank
-    """The neighbours' models, of which there may be none. Its `student` is the part of the model that travels."""
+    """The neighbours' models, of which there may be none. Its `student` is the part of the model that is exchanged."""
     gate: Gate
     judge: Validator
-    """Asks the site's validation about the student's present weights."""
+    """Evaluates the student's current weights on the site's validation data."""
     limits: StalenessLimits
     ranks: Ranks
-    """The site's ranks, and the collectives by which they agree."""
+    """The site's ranks, and the collectives among them."""
     link: StrategyLink | None
-    """None for a student on its own."""
+    """Controls the exchange with the teachers. It is None if the site exchanges no checkpoints with teachers."""
     clock: Callable[[], float]
-    """Monotonic seconds, which are virtual in simulations. Ranks read different times."""
+    """Returns monotonic seconds, which are virtual in simulations. The time differs between ranks."""
     report: Callable[[Event], None]
     """Adds an event to the site's log. Does nothing on ranks other than 0."""
     forward: Forward
-    """Runs a model like the student on the inputs of a batch."""
+    """Runs the student, or a teacher, on the inputs of a batch."""
     exchange: Exchange | None
     """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
     observer: UpdateObserver
-    """Knows the updates and the script's writes. A strategy changes the weights within its `writing`."""
+    """Tracks optimizer updates and the script's other writes to the weights. A strategy has to change the weights inside
+    `observer.writing()`."""
     teaching: TeachingStrategy
     """The strategy that runs the teachers on the training batches."""
     members: Sequence[str] | None
-    """The sites that a script may name; None without a node, where any name passes."""
+    """The site names that a script may use. It is None without a node, and then any name is accepted."""
     fit: TeacherWeightFit | None = None
-    """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
+    """The fit of the distillation weights, for use by training loops. It is None if the weights are fixed, and in the
+    context that strategies receive."""
     write: Write | None = None
-    """The script's own sampler of text."""
+    """The script's function for sampling text from a teacher, if it has passed one."""
     warn: diagnostics.Warner = diagnostics.warn
-    """Takes a warning for the user, and drops repeats. Rank 0 speaks for all ranks."""
+    """Shows a warning to the user, and drops duplicates. Only the warnings of rank 0 are shown."""
 
     def burn_in_steps(self, step: int) -> int:
-        """The steps before the student learns from teachers.
+        """Return the number of steps before the student learns from teachers.
 
         Args:
-            step: The updates so far. A default burn-in may get shorter as the run goes on.
+            step: The number of completed optimizer steps. A default burn-in may get shorter as the run goes on.
 
         Returns:
-            `codistillation.burn_in_steps`, or what has become of its default.
+            `codistillation.burn_in_steps`, or the current value of its default.
         """
         return self.config.burn_in_steps if self.link is None else self.link.run_clock.burn_in_steps(step)
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
-        """The loaded teachers with the student's definition that are not gated, expired or revoked.
+        """Return the loaded teachers with the student's architecture that are not gated, expired or revoked.
 
-        From the first call on, all teachers run in each update, so that the gate can judge them.
+        From the first call on, all teachers run in each update, so that the gate can evaluate them.
 
         Returns:
             Their models by the site's name. Do not change them.
@@ -221,7 +226,7 @@ class Context:
         self.gate.judges_all = True
         bank, left_out = self.teachers, self.gate.gated | self.limits.expired
         if bank.student.module is not self.model:
-            return {}  # something else than weights travels
+            return {}  # the sites exchange something other than weights
         return bank.models(
             name for name in bank.versions if name not in left_out and bank.is_like_student(name)
         )
@@ -270,18 +275,20 @@ class Strategy:
     """
 
     tries_weights = False
-    """Whether it mixes the teachers' parameters into the student's. Frames are then more exact and tell the student's start,
-    and there is a spare model for the gate to try weights in."""
+    """Whether the strategy mixes the teachers' parameters into the student's. Frames then have a higher precision and
+    include a fingerprint of the initial weights, and the gate gets a spare model in which to evaluate mixed weights."""
     stand_in: WeightSubstitute | None = None
-    """What travels, if not the student's weights."""
+    """What the site exchanges instead of the student's weights, if anything."""
     is_tied_to_run = False
-    """Whether its state is about the versions of other sites, and so is not loaded in a run of another name."""
+    """Whether the strategy's state refers to checkpoint versions of other sites. Such a state is not loaded in a run with
+    another name."""
     gathers_logits: bool = False
-    """Whether `loss` takes the logits as the script has given them, sharded or as `HeadLogits`, and gathers them itself."""
+    """Whether `loss` receives the logits as the script passed them, possibly sharded or as `HeadLogits`, and gathers them
+    itself."""
 
     @property
     def name(self) -> str:
-        """Its key in the codistiller's `state_dict`; by default, the name of its class."""
+        """The strategy's key in the codistiller's `state_dict`. By default, it is the name of the class."""
         return type(self).__name__
 
     def setup(self, context: Context) -> None:
@@ -304,7 +311,8 @@ class Strategy:
         return None
 
     def wants_batch(self, step: int) -> bool:
-        """For trainers, which only call `loss` of a built-in strategy if a teacher runs, or if this asks for it.
+        """Request a call of `loss`. Trainers only call `loss` of a built-in strategy if a teacher runs, or if this
+        returns True.
 
         Args:
             step: The number of completed updates.
@@ -333,13 +341,15 @@ class Strategy:
         return True
 
     def keep_copies(self, step: int) -> Sequence[Snapshot]:
-        """Called after `before_publish` of all strategies, when the student is as it will be published. It must stay so.
+        """Called after `before_publish` of all strategies, when the student has the weights that will be published. This
+        hook must not change them.
 
         Args:
             step: The number of completed updates.
 
         Returns:
-            Copies on the host that it has just made of some of the student's tensors. They are published in place of
+            Host copies of some of the student's tensors that this hook has just made. They are reused for publishing, so
+                they must never be modified.
             further copies, so they must never change.
         """
         return ()
@@ -393,7 +403,7 @@ class Strategy:
         return False
 
     def finish_unjudged(self) -> bool:
-        """Called in place of `finish` if no validation can choose the final weights, before these are published.
+        """Called instead of `finish` if there is no validation to select the final weights, before these are published.
 
         Returns:
             Whether this has changed the student.
@@ -446,14 +456,15 @@ class TeachingStrategy(Strategy):
     """A strategy that runs teachers during the updates. The codistiller exposes the state of the first such strategy."""
 
     fit: TeacherWeightFit | None = None
-    """What fits the teachers' weights; None if they are fixed."""
+    """The fit of the distillation weights, or None if they are fixed."""
     last_loss: Tensor | None = None
-    """The distillation loss of the last batch, unweighted and detached; None if nobody taught."""
+    """The distillation loss of the last batch, unweighted and detached. It is None if no teacher was distilled from."""
     further_inputs: FurtherInputs | None = None
     """Distils on other inputs than the training batch; None if this strategy has no teacher bank."""
 
     def teacher_weights(self, step: int) -> dict[str, float]:
-        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank."""
+        """Return the teachers of the next update with their weights, which sum to 1. The result is the same on every
+        rank."""
         return {}
 
     def loss_weights(self, step: int) -> dict[str, float]:
@@ -461,5 +472,5 @@ class TeachingStrategy(Strategy):
         return {}
 
     def running(self, step: int) -> Collection[str]:
-        """The models besides the student that run in the next update; the same on every rank."""
+        """Return the names of the models besides the student that run in the next update, the same on every rank."""
         return ()

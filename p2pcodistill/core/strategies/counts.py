@@ -38,6 +38,6 @@ def _whole(number: object, most: int, meaning: str) -> int:
 
 
 def counted_rows(num_rows: float | None) -> int | None:
-    """The number of examples that a script has passed, as a number that events and messages can hold; None if they are no
-    count."""
+    """Round the number of examples that a script has passed to an integer that fits into events and messages. Returns
+    None if it is missing, negative, NaN or too large."""
     return round(float(num_rows)) if num_rows is not None and 0 <= num_rows < 1 << 62 else None

@@ -13,14 +13,14 @@ from p2pcodistill.core.strategies.base import Context
 
 
 def norm_statistics(model: nn.Module) -> list[Tensor]:
-    """The running means and variances of its norms."""
+    """Return the running means and variances of the model's batch norm and instance norm layers."""
     buffers = (each for part in model.modules() if isinstance(part, _NormBase) for each in part.buffers())
     return [each for each in buffers if each.is_floating_point() and not nn.parameter.is_lazy(each)]
 
 
 def has_diverged(context: Context) -> bool:
-    """On every rank: whether a trained weight or a norm's statistic is not finite on any of them. Other tensors may be
-    infinite by design, as masks are."""
+    """Whether a trainable parameter or a running statistic is not finite on any rank. Other tensors, such as masks, may
+    be infinite by design. All ranks have to call this."""
     model = context.model
     reshard(model)
     tensors = [*(weight for weight in model.parameters() if weight.requires_grad), *norm_statistics(model)]
@@ -32,7 +32,8 @@ def has_diverged(context: Context) -> bool:
 
 
 def may_checkpoint(context: Context) -> bool:
-    """On every rank, before a trainer is made to save: a new checkpoint may replace the last sound one."""
+    """Whether a trainer may save a training checkpoint. After divergence, this warns and returns False, since the new
+    checkpoint could replace the last usable one. All ranks have to call this."""
     if is_broken := has_diverged(context):
         context.warn(
             "the last weights are not finite, so no checkpoint is added for them: go on from an earlier one"

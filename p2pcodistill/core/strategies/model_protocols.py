@@ -15,17 +15,17 @@ class PoolsBuffers(Protocol):
     global model."""
 
     def pool_buffers(self, members: Mapping[str, tuple[float, Mapping[str, Tensor]]]) -> list[str]:
-        """Given the weight and the buffers of each member, scale as on their pooled data. Returns warnings."""
+        """Normalise inputs by the pooled statistics, given each member's weight and buffers. Returns warnings."""
 
 
 class SliceableInputs(Protocol):
     """Inputs that slice themselves, because their first axis is not that of the logits."""
 
     def take_share(self, share: float) -> tuple[Any, int]:
-        """The first `share` of the inputs, and how many of the first rows of logits belong to that."""
+        """Return the first `share` of the inputs, and the number of leading rows of the logits that correspond to it."""
 
 
 def is_sliceable(inputs: object) -> TypeGuard[SliceableInputs]:
-    """Asked of each batch, for which `isinstance` of a protocol is too slow. The class is asked, because a dict whose keys
-    are attributes may answer to any name."""
+    """Whether `inputs` implements `SliceableInputs`. This runs for every batch, for which `isinstance` with a protocol is
+    too slow. It inspects the class, because a dict with attribute access may return a value for any name."""
     return hasattr(type(inputs), "take_share")

@@ -8,8 +8,8 @@ teacher on this site's data, where one that was trained on another subject does 
 once, and never stored.
 
 A teacher's version is skipped if it predicts neither this site's text nor text sampled from an earlier version, which
-stands in for the teacher's own data. So a teacher that is broken from its first version on is only skipped if it is not
-finite.
+stands in for the teacher's own data. So a teacher that is broken from its first version on is only skipped if its
+predictions are not finite.
 
 Axes of tensors: B sequences, T tokens of a sequence, P positions of all sequences, V tokens of the vocabulary.
 """
@@ -34,25 +34,31 @@ from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
 from p2pcodistill.core.teachers.generation import TextRunner, tokens_in
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.telemetry.training_events import TeacherWrites
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 
 MIN_BATCHES = 8
 MAX_BATCHES = 32
 WANTED_TOKENS = 1 << 14
-"""How much is written at a time. Each position takes a forward pass, which few rows would leave mostly idle."""
+"""The number of tokens to generate at a time. Each position takes a forward pass, which a small batch would use
+poorly."""
 MAX_ROW_TOKENS = 256
-"""A batch with longer rows is matched by more rows of this length."""
+"""The maximum length of a generated sequence. For a training batch with longer sequences, more sequences are
+generated."""
 MAX_UNCACHED_TOKENS = 128
-"""Without a cache, a row costs as many forward passes as half its tokens."""
+"""The maximum sequence length without a KV cache. Generating a sequence of T tokens then costs about T / 2 forward
+passes."""
 MAX_LOSS_RATIO = 0.9
-"""A model knows a text if its loss is less than this share of the loss of guessing."""
+"""A model counts as predicting a text if its loss is below this fraction of the loss of a uniform distribution."""
 NUM_TRIED_UPDATES = 2
-"""A launch's first updates have written text even if nobody teaches. In the second, the optimizer has its memory."""
+"""In this many first updates of a launch, distillation on generated text is run even if no teacher is active, so that
+errors show early. Only in the second update has the optimizer allocated its state."""
 _ADVICE = "pass join a function write=, or remove codistillation.written_text_weight"
 
 
-class _Verdict(NamedTuple):
-    """On the version of a teacher that is in use. The flags stay on the device until the next version is loaded."""
+class _VersionCheck(NamedTuple):
+    """The result of checking a teacher's current version. The flags stay on the device until the next version is
+    loaded."""
 
     is_sound: Tensor
     text_BT: Tensor
@@ -76,13 +82,13 @@ class WrittenText(TeachingStrategy):
         self._is_trial_due = bool(self._bank.teachers)
         self._texts: dict[str, list[Tensor]] = {}
         self._known_texts: dict[str, Tensor] = {}
-        self._verdicts: dict[str, _Verdict] = {}
+        self._checks: dict[str, _VersionCheck] = {}
 
     def _weight(self, step: int) -> float:
         return distillation_weight(self._config, step, self._context.burn_in_steps(step))
 
     def running(self, step: int) -> list[str]:
-        """The teacher that writes for the next update, if any."""
+        """Return the teacher whose generated text the next update uses, if any."""
         usable = self._bank.versions.keys() - self._context.limits.expired
         names = [name for name in teachers_due(self._config, self._context.schedule, step) if name in usable]
         return [names[step % len(names)]] if names and self._weight(step) else []
@@ -97,7 +103,7 @@ class WrittenText(TeachingStrategy):
         if not self._is_trial_due:
             return None if name is None else self._distil(name, batch, step)
         self._is_trial_due = False
-        with _refusing(
+        with _as_config_error(
             "a step on written text fails", "remove the key, or let the model run on token ids alone"
         ):
             return self._try_teachers(batch) if name is None else self._distil(name, batch, step)
@@ -107,7 +113,8 @@ class WrittenText(TeachingStrategy):
         self._is_trial_due = bool(self._bank.teachers) and self._num_updates < NUM_TRIED_UPDATES
 
     def _try_teachers(self, batch: Batch) -> Tensor:
-        """A loss of 0 that takes all the passes and memory of a real one, so that nothing fails only after burn-in."""
+        """Return a loss of 0 that takes the same passes and memory as a real one, so that errors show before burn-in
+        ends."""
         tokens_BT = self._own_rows(batch)
         for name in self._bank.kinds:
             teacher = self._bank.teachers[name].module
@@ -127,13 +134,15 @@ class WrittenText(TeachingStrategy):
                     self._context.report(TeacherWrites(step, name))
                 self._texts[name] = self._written_batches(teacher, own_BT, step)
             tokens_BT = self._texts[name].pop()
-            if name not in self._verdicts:
-                knows_text = self._knows(teacher, tokens_BT)
+            if name not in self._checks:
+                knows_text = self._beats_uniform(teacher, tokens_BT)
                 is_sound = torch.ones_like(knows_text)
                 if (known_BT := self._known_texts.get(name)) is not None:
-                    is_sound = self._knows(teacher, known_BT) | self._knows(teacher, self._own_rows(batch))
-                self._verdicts[name] = _Verdict(is_sound, tokens_BT, knows_text)
-        return self._weight(step) * self._psi(name, tokens_BT) * self._verdicts[name].is_sound
+                    is_sound = self._beats_uniform(teacher, known_BT) | self._beats_uniform(
+                        teacher, self._own_rows(batch)
+                    )
+                self._checks[name] = _VersionCheck(is_sound, tokens_BT, knows_text)
+        return self._weight(step) * self._psi(name, tokens_BT) * self._checks[name].is_sound
 
     def _psi(self, name: str, tokens_BT: Tensor) -> Tensor:
         further_inputs = self._context.teaching.further_inputs
@@ -141,22 +150,22 @@ class WrittenText(TeachingStrategy):
         return further_inputs.psi(tokens_BT, {name: 1.0}, self._forward)
 
     def _forward(self, model: nn.Module, tokens_BT: Tensor, state: State) -> tuple[Tensor, State]:
-        """With the logits arranged as in the loop, whose `class_axis` applies."""
+        """Run the model, and rearrange its logits as the training loop does, so that the loop's `class_axis` applies."""
         logits, state = self._runner.run(model, tokens_BT, state)
         return self._context.gate.rearrangement.for_all_examples()(logits), state
 
     def after_load(self, teacher: str, step: int) -> None:
-        if (last := self._verdicts.pop(teacher, None)) is None:
+        if (last := self._checks.pop(teacher, None)) is None:
             return
         if not self._agreed(int(last.is_sound)):
             self._texts[teacher].clear()
-            why = f"text that the model of {teacher} writes is left out while that model is no better than guessing"
+            why = f"text that the model of {named(teacher)} writes is left out while that model is no better than guessing"
             self._context.warn(f"{why}: ask that site whether its run has diverged")
         elif self._agreed(int(last.knows_text)):
             self._known_texts[teacher] = last.text_BT
 
-    def _knows(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
-        """Whether it predicts the first few rows clearly better than guessing does."""
+    def _beats_uniform(self, teacher: nn.Module, tokens_BT: Tensor) -> Tensor:
+        """Whether the teacher's loss on the first few sequences is clearly below that of a uniform distribution."""
         tokens_BT = tokens_BT[: math.ceil(MAX_ROW_TOKENS / tokens_BT.shape[1])]
         # In deterministic mode, CUDA only has this loss for flat logits.
         logits_PV = self._logits(teacher, tokens_BT)[:, :-1].flatten(0, 1).float()
@@ -165,17 +174,19 @@ class WrittenText(TeachingStrategy):
         return functional.cross_entropy(logits_PV, labels_P) < MAX_LOSS_RATIO * math.log(num_classes)
 
     def _agreed(self, number: int) -> int:
-        """The lowest of the ranks' numbers if they share each model, and so have to make the same forward passes."""
+        """Return the minimum of `number` over the ranks if the model is sharded, since all ranks then have to make the
+        same forward passes. Otherwise, return it unchanged."""
         return self._context.ranks.min_max(number)[0] if self._is_sharded else number
 
     def _can_write(self, teacher: nn.Module, own_BT: Tensor) -> bool:
-        """A script's sampler may fail on a teacher that has diverged. To find that out waits for the device."""
+        """Whether text can be sampled from this teacher. A script's own sampler may fail on a diverged teacher, so its
+        logits are checked first, which synchronises with the device."""
         return self._write is None or bool(
             self._agreed(int(are_finite_classes(self._logits(teacher, own_BT[:1]))))
         )
 
     def _own_rows(self, batch: Batch) -> Tensor:
-        """Tokens of `batch`, in the shape of a written batch."""
+        """Return tokens of the training `batch`, in the shape of a generated batch."""
         tokens_BT = tokens_in(batch.inputs, batch.targets)
         num_tokens = self._agreed(
             tokens_BT.shape[1] if self._write else min(tokens_BT.shape[1], MAX_ROW_TOKENS)
@@ -194,7 +205,7 @@ class WrittenText(TeachingStrategy):
         return [*self._written(teacher, own_BT, num_batches * len(own_BT), step).chunk(num_batches)]
 
     def _written(self, teacher: nn.Module, own_BT: Tensor, num_rows: int, step: int) -> Tensor:
-        """Rows as long as those of `own_BT`."""
+        """Generate `num_rows` sequences with the length of those in `own_BT`."""
         num_tokens = own_BT.shape[1]
         if self._write is None:
             with _uncompiled():
@@ -212,14 +223,17 @@ class WrittenText(TeachingStrategy):
 
     @torch.no_grad()
     def _dry_run(self, batch: Batch) -> None:
-        """Raise ConfigError at the first batch, instead of after burn-in, unless teachers of each kind can write."""
+        """Raise ConfigError at the first batch, instead of after burn-in, unless each teacher architecture can generate
+        text."""
         self._runner = TextRunner(self._context.forward, batch.inputs)
         teachers = [self._bank.teachers[name].module for name in self._bank.kinds]
-        with _refusing("no text can be written", "it is for causal language models, so remove the key"):
+        with _as_config_error(
+            "no text can be written", "it is for causal language models, so remove the key"
+        ):
             own_BT = self._own_rows(batch)
             for teacher in teachers:
                 self._require_causal(teacher, own_BT[0])
-        with _refusing("no text can be written", "correct write=" if self._write else _ADVICE):
+        with _as_config_error("no text can be written", "correct write=" if self._write else _ADVICE):
             for teacher in teachers:
                 if self._can_write(teacher, own_BT):
                     self._logits(
@@ -245,14 +259,16 @@ class WrittenText(TeachingStrategy):
 
 
 def _uncompiled() -> contextlib.AbstractContextManager[None]:
-    """Passes of ever new shapes would use up the recompilations that a teacher's blocks share with the student's."""
+    """Disable compilation. Generation changes the input shape at every token, which would exhaust the recompile limit
+    that a teacher's blocks share with the student's."""
     stance: contextlib.AbstractContextManager[None] = torch.compiler.set_stance("force_eager")
     return stance
 
 
 @contextlib.contextmanager
-def _refusing(what: str, advice: str) -> Iterator[None]:
-    """Turns whatever the script's functions raise into a ConfigError, unless the machine is at fault."""
+def _as_config_error(what: str, advice: str) -> Iterator[None]:
+    """Convert exceptions from the script's functions to ConfigError. Transient errors, which a restart may resolve, are
+    re-raised."""
     try:
         yield
     except ConfigError:

@@ -41,6 +41,7 @@ from p2pcodistill.core.teachers.host_checkpoint import HostCheckpoint
 from p2pcodistill.core.teachers.runner import TeacherRunner
 from p2pcodistill.core.teachers.slot import Teacher, TeacherArchitecture
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError
 
 ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or train adapters"
@@ -71,7 +72,7 @@ class TeacherBank:
     ) -> None:
         self._ranks = ranks or Ranks()
         self.owners: Mapping[str, int] = {}
-        """The weights of a checkpoint on the host that only one rank reads, and that rank."""
+        """Maps each weight of a host checkpoint that only one rank reads to that rank."""
         self._transfers: dict[int, RankTransfers] = {}
         self.student = student = ModelPart.of(student)
         self.device = device_of(student.module)
@@ -79,7 +80,7 @@ class TeacherBank:
         self._copy_stream = CopyStream(gpu_of(student.module))
         self._kind = TeacherArchitecture.of(student) if names else None
         may_halve = halves and bool(names) and precision == "float32" and not tries_means
-        self._room = HalfPrecisionBudget(student, self._ranks, halves=may_halve)
+        self._memory_budget = HalfPrecisionBudget(student, self._ranks, halves=may_halve)
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             if on_host and name not in models:
@@ -90,19 +91,21 @@ class TeacherBank:
             )
             kind = TeacherArchitecture.of(models[name]) if name in models else self._kind
             assert kind is not None, "there is a teacher"
-            halved = self._room.halve(name, part) if may_halve else HalfPrecisionWeights()
+            halved = self._memory_budget.halve(name, part) if may_halve else HalfPrecisionWeights()
             self.teachers[name] = Teacher(part, kind, packed, _halves=halved)
             compile_parts_like(models.get(name, student).module, part.module)
         self._slots = dict(self.teachers)
         if tries_means and names:
             self._slots[MEAN] = self._unallocated_slot()
         self._copy_bytes = teacher_bytes(student, "float32") if names else 0
-        self._lent = [
+        self._local_tensors = [
             SharedLocalTensors(student.module, slot.part.module, student.local & slot.part.local)
             for slot in self._slots.values()
             if student.local
         ]
-        self.runner = TeacherRunner(self._slots, forward, student, self._kind, self.device, self._room)
+        self.runner = TeacherRunner(
+            self._slots, forward, student, self._kind, self.device, self._memory_budget
+        )
 
     def _unallocated_slot(self) -> Teacher:
         assert self._kind is not None, "there is a teacher"
@@ -111,14 +114,15 @@ class TeacherBank:
         return Teacher(unallocated.part, self._kind, {}, unallocated=unallocated)
 
     def follow_local(self) -> None:
-        """After each update: give all copies of the model the student's *local* tensors, which sites do not exchange."""
+        """Give all copies of the model the student's *local* tensors, which sites do not exchange. Call this after each
+        update."""
         for teacher in self.teachers.values():
             teacher.await_arrival()
-        for lent in self._lent:
-            lent.renew()
+        for local_tensors in self._local_tensors:
+            local_tensors.renew()
 
     def rest(self) -> None:
-        """Before each update: cast the upcast teachers back to half precision, which frees memory."""
+        """Cast the upcast teachers back to half precision, which frees memory. Call this before each update."""
         for teacher in self.teachers.values():
             if teacher.is_wide:
                 teacher.rest()
@@ -165,7 +169,7 @@ class TeacherBank:
         kind = self.teachers[name].kind
         kind.schema.check(reference.schema)
         kind.require_indices(reference, self.student if kind is self._kind else None)
-        self._room.claim(name, reference.tensors)
+        self._memory_budget.claim(name, reference.tensors)
 
     def counters(self) -> list[str]:
         """The student's integer buffers that are not known to be constant indices. `check` accepts any values for them."""
@@ -191,7 +195,7 @@ class TeacherBank:
         which the bank keeps or copies in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
         teacher.halves.admit(reference.tensors)
-        self._room.release(name)
+        self._memory_budget.release(name)
         owners = reference.owners if isinstance(reference, ShardedTeacher) else {}
         if teacher.unallocated is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
@@ -208,11 +212,11 @@ class TeacherBank:
         else:
             parts = self._distribute(teacher, reference.tensors, owners, into=teacher.part)
         if teacher.is_on_host:
-            teacher.held = None  # its memory serves the next one
+            teacher.held = None  # free it before the next one is allocated
             teacher.held = HostCheckpoint(parts, spread)
             parts = iter(teacher.held.tensors.items())
         if teacher.is_allocated and not (teacher.is_on_host and spread):
-            # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.
+            # Use the training stream for collectives, and for a model that the script may run or that may be freed.
             is_aside = not owners and teacher.unallocated is None and not teacher.is_shown
             with teacher.arriving(reference, self._copy_stream) if is_aside else contextlib.nullcontext():
                 teacher.fill(parts)
@@ -272,13 +276,13 @@ class TeacherBank:
                 with torch.inference_mode(False):
                     slot.unallocated.allocate()
             except torch.OutOfMemoryError, MemoryError:
-                if not self.student.is_sharded:  # shards are only replaced once all have been made
+                if not self.student.is_sharded:  # the shards are only replaced once all are allocated
                     slot.unallocated.free()
         return slot.is_allocated
 
     def borrow(self, name: str) -> None:
-        """On any rank: if the teacher's checkpoint is on the host, allocate a model for it until `give_back`, if one
-        fits."""
+        """If the teacher's checkpoint is on the host, allocate a model for it until `give_back`, provided that there is
+        enough memory. A single rank may call this."""
         teacher = self.teachers[name]
         if not teacher.is_allocated and self._allocate(teacher) and (held := teacher.held) is not None:
             teacher.fill(each for each in held.tensors.items() if each[0] not in held.spread)
@@ -295,9 +299,9 @@ class TeacherBank:
             teacher.unallocated.free()
 
     def models(self, names: Iterable[str]) -> dict[str, nn.Module]:
-        """For the script, on any rank: the models of these loaded teachers. Later checkpoints are loaded into them, too.
-        Raises ConfigError if one does not fit, or if its tensors are split among the ranks and not all of them make this
-        call."""
+        """Return the models of these loaded teachers, for use by the script. Later checkpoints are loaded into them in
+        place. A single rank may call this, unless a teacher's tensors are partitioned among the ranks. Raises ConfigError
+        if not all ranks call it in that case, or if a model does not fit into memory."""
         for name in (names := [*names]):
             teacher = self.teachers[name]
             teacher.is_shown, held = True, teacher.held
@@ -305,15 +309,15 @@ class TeacherBank:
             if held is not None and held.spread:
                 if not try_barrier(self._ranks, self.device):
                     raise ConfigError(
-                        f"the weights of {name} are spread over this site's ranks: ask for its model on every rank, or set "
-                        'codistillation.weight = "fitted"'
+                        f"the weights of {named(name)} are spread over this site's ranks: ask for its model on every rank, "
+                        'or set codistillation.weight = "fitted"'
                     )
                 self.bring_to_device(name)
             else:
                 self.borrow(name)
             if not teacher.is_allocated:
                 raise ConfigError(
-                    f"there is no room for the model of {name} on {self.device}: {ADVICE_ON_ROOM}"
+                    f"there is no room for the model of {named(name)} on {self.device}: {ADVICE_ON_ROOM}"
                 )
         return {name: self.teachers[name].module for name in names}
 
@@ -350,12 +354,12 @@ class TeacherBank:
                 if tensor_name not in of_criteria:
                     target.copy_(kept[tensor_name])
 
-    def event_of(self, verdict: GateDecision, step: int) -> TeacherGated | TeacherReadmitted:
-        """The event that logs the gate's `verdict`, which excludes or readmits a teacher, after `step` updates."""
-        name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
+    def event_of(self, decision: GateDecision, step: int) -> TeacherGated | TeacherReadmitted:
+        """Return the event that logs the gate's decision to exclude or readmit a teacher after `step` updates."""
+        name, losses = decision.teacher, (decision.loss, decision.student_loss)
         version = self.versions.get(name, Version(0, 0))
-        if verdict.is_gated:
-            return TeacherGated(step, name, *version, *losses, verdict.why, verdict.is_outdated)
+        if decision.is_gated:
+            return TeacherGated(step, name, *version, *losses, decision.why, decision.is_outdated)
         return TeacherReadmitted(step, name, *version, *losses)
 
     def state_dict(self) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The gate: it excludes a teacher from distillation while that teacher's loss on the student's own batches is too high.
 
-A teacher's weights may be valid, signed and finite, and still be ruined by a diverged run, a mistake or an attack. There
-are two guards. The first acts without delay; the second reaches the same decision on all ranks:
+A teacher's weights may be valid, signed and finite, and still be made useless by a diverged run, a mistake or an attack.
+There are two guards. The first acts without delay; the second reaches the same decision on all ranks:
 
 - *Within a step.* A teacher is left out of the target of this batch on this rank if its predictions are not finite, or if
   its loss on the batch exceeds the student's by more than twice the margin. With a fixed mixing coefficient for
@@ -66,15 +66,18 @@ from p2pcodistill.core.teachers.gate_stats import (
 MIN_PREDICTIONS = 256
 """Mean losses over fewer predictions are not compared."""
 SAMPLE_INTERVAL_BATCHES = 7
-"""A trusted teacher is measured on one of so many batches. It is prime, because kinds of batches may take turns."""
+"""A trusted teacher's loss is measured on one in this many batches. It is prime, so that it does not align with a loop
+that alternates between kinds of batches."""
 MEAN = "a mean of weights"
-"""What is on trial, among the names of teachers; no site can have this name."""
+"""The name under which averaged weights are evaluated like a teacher (a *trial*). No site can have this name."""
 MIN_TRIAL_PREDICTIONS = 64
-"""Enough to admit a mean of weights that is on trial. To refuse one takes `MIN_PREDICTIONS`."""
+"""The number of predictions needed to accept averaged weights in a trial. Rejecting them takes `MIN_PREDICTIONS`."""
 MIN_TRIAL_MARGINS = 0.05
-"""A student that is hardly better than guessing is noisy, too."""
+"""The lower bound of a trial's tolerance, as a fraction of the margin. It allows for noise while the student is hardly
+better than guessing."""
 OUTDATED_MARGINS = 0.05
-"""An outdated teacher may be worse by this much before it is gated, so that noise does not send it in and out."""
+"""An outdated teacher may be worse by this fraction of the margin before it is gated, so that noise does not gate and
+readmit it repeatedly."""
 PROBE_INTERVAL_ROUNDS = 8
 
 
@@ -112,13 +115,16 @@ class Gate:
     ) -> None:
         self._is_strict = is_strict
         self.outputs = OutputSpec()
-        """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
+        """The meaning of the model's outputs. Like the `criterion`, it may be replaced until the first call of
+        `watch`."""
         self.criterion = criterion
-        """The script's own; None for the default one of the `outputs`."""
+        """The script's loss function, or None for the default loss of the `outputs`."""
         self.loop_steps: tuple[ElementwiseOp, ...] | None = None
-        """What the training loop does to the outputs of any batch; None if teachers do not get its changes."""
+        """The training loop's batch-independent post-processing of the outputs. It is None if the loop's post-processing
+        is not applied to teachers."""
         self.rearrangement = Rearrangement()
-        """How the training loop has last reshaped, permuted or sliced the outputs. It comes before the `loop_steps`."""
+        """How the training loop has last reshaped, permuted or sliced the outputs. It is applied before the
+        `loop_steps`."""
         self._distillation_loss = loss
         self._baseline = ConstantBaseline()
         self._teachers = tuple(teachers)
@@ -129,32 +135,35 @@ class Gate:
         self.outdated: frozenset[str] = frozenset()
         """The teachers that have made far fewer steps than the student; the same on every rank."""
         self.accepted_losses: dict[str, float] = {}
-        """The losses with which teachers have earned a fitted weight. Such a teacher knows something that the student does
-        not, so it is only gated once it is worse than that, too."""
-        self._accepted: set[str] = set()  # whose accepted loss is still being measured
+        """The loss that each teacher had when it received a positive fitted weight. Such a teacher is known to help the
+        student, so it is only gated once its loss exceeds this one by the margin, too."""
+        self._accepted: set[str] = set()  # teachers whose accepted loss is still being measured
         self.judges_all = False
-        """Whether teachers with a fitted weight of 0 run all the same, because a strategy relies on their verdicts."""
+        """Whether even teachers with a fitted weight of 0 run, because a strategy relies on the gate's decisions about
+        them."""
         self.judges_all_everywhere = False
-        """Whether the ranks have agreed that one of them does."""
+        """Whether the ranks have agreed that `judges_all` is set on at least one of them."""
         self._num_batches = 0
         self.has_batches = False
-        """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""
+        """Whether the training loop passes its batches to the codistiller. With `outputs="none"` it need not, and then
+        averaged weights always pass their trial."""
         self._tally = GateAccumulator(len(self._rows), device)
         self.on_trial: frozenset[str] = frozenset()
-        """`MEAN`, while a mean of weights is on trial; the same on every rank."""
+        """Contains `MEAN` while averaged weights are being evaluated. It is the same on every rank."""
         self._guessing_loss: float | None = None
         self.held_out_loss: float | None = None
         """The student's last held-out loss, the same on every rank; None while it is unknown.
 
-        On batches that it has seen before, a student may be far better than any teacher, however good. So teachers are never
-        measured against less than this loss. But for classes, a teacher that knows nothing about them is never good enough.
+        On batches that it has memorised, a student may be far better than any teacher. So this loss is a lower bound on
+        the student's loss when teachers are compared with it. Where the loss of guessing is known, it caps that bound, so
+        that a teacher which has learnt nothing does not pass.
         """
-        # The sums over the ranks since each teacher was last judged; the same on every rank.
+        # The statistics since each teacher's last evaluation, summed over the ranks. They are the same on every rank.
         self._evidence = torch.zeros((len(self._rows), NUM_COLUMNS), dtype=torch.int64, device="cpu")
 
     @property
     def gated(self) -> frozenset[str]:
-        """The gated teachers, which do not teach."""
+        """The teachers that are currently excluded from distillation."""
         return frozenset(self._gated)
 
     @property
@@ -177,11 +186,12 @@ class Gate:
                 self._gated[teacher] = 0
 
     def like_loop(self, logits: Tensor) -> Tensor:
-        """A model's outputs on any batch, after the `loop_steps`."""
+        """Apply the `loop_steps` to a model's outputs on any batch."""
         return apply_ops(tuple(step.suiting(logits) for step in self.loop_steps or ()), logits)
 
     def comparable(self, logits: Any) -> Any:
-        """The student's logits as they can be compared: whole, or as `HeadLogits` if those can be taken chunk by chunk."""
+        """Return the student's logits in a form that can be compared: as a full tensor, or as `HeadLogits` if the loss
+        can be computed from those in chunks."""
         outputs = self.outputs
         are_plain = outputs.are_classes and outputs.class_axis == -1 and self.criterion is None
         return gather_logits(logits, keeps_head=are_plain and not self.compares_numbers)
@@ -199,7 +209,7 @@ class Gate:
         return targets is not None and self._margin > 0 and has_criterion
 
     def _labels(self, targets: Any, logits: Tensor, mask: Tensor | None) -> Any:
-        """The targets as the criterion takes them."""
+        """Convert the targets to the form that the criterion takes."""
         if self.criterion is not None:
             return targets
         are_floats = isinstance(targets, Tensor) and targets.is_floating_point()
@@ -214,7 +224,7 @@ class Gate:
         return loss.detach().float().reshape(())
 
     def check_finite(self, theirs: Tensor, logits: Tensor) -> GatedPrediction:
-        """Check that a teacher's prediction makes a finite loss with the student's `logits`. This records nothing."""
+        """Check that a teacher's prediction gives a finite loss with the student's `logits`. This records nothing."""
         if (tops := self.outputs.tops(theirs, logits, self._distillation_loss)) is not None:
             return GatedPrediction(theirs, are_finite_maxima(tops).all(), tops)
         is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
@@ -233,7 +243,8 @@ class Gate:
         targets: Any,
         mask: Tensor | None = None,
     ) -> dict[str, GatedPrediction]:
-        """Check one batch, given the student's logits and those of each teacher that ran. Waits for nothing.
+        """Check one batch, given the student's logits and those of each teacher that ran. This does not synchronise with
+        the device.
 
         Empties `teacher_logits`, so that the memory of each tensor can be freed as soon as there is a finite copy.
         With a `mask`, only the positions where it is True or 1 count as predictions.
@@ -259,7 +270,8 @@ class Gate:
     def _compare(
         self, logits: Tensor, finite: Mapping[str, GatedPrediction], targets: Any, mask: Tensor | None
     ) -> dict[str, GatedPrediction]:
-        """Judge by their losses, too, the teachers of which it is known whether they are `finite`."""
+        """Compare the teachers' losses with the student's. `finite` has their predictions, as `check_finite` returned
+        them."""
         outputs = self.outputs
         mask = None if mask is None else outputs.spread(mask, logits)
         labels = self._labels(targets, logits, mask)
@@ -279,7 +291,8 @@ class Gate:
         margin = self._margin if self._is_strict else STEP_MARGINS * self._margin
         watched = {}
         for teacher, theirs in finite.items():
-            loss = loss_of(theirs.given if self.criterion is None else theirs.logits)  # it may raise on NaN
+            # A custom criterion may raise on NaN.
+            loss = loss_of(theirs.given if self.criterion is None else theirs.logits)
             reference = self._floored(student_loss, teacher, unit)
             if teacher in self._accepted:
                 reference = reference.maximum(loss.nan_to_num())
@@ -297,8 +310,8 @@ class Gate:
             most = math.inf if self._guessing_loss is None else self._guessing_loss
         elif teacher != MEAN and self._guessing_loss is not None:
             most = self._guessing_loss - self._margin
-            # Without a held-out loss, nobody knows whether the student has learnt its batches by heart. Then only teachers
-            # that are worse than guessing are too bad.
+            # Without a held-out loss, the student may have memorised its batches. Then only teachers that are worse than
+            # guessing are excluded.
             if self.held_out_loss is None and self.criterion is None:
                 least = math.inf
         if teacher in self.accepted_losses and not self._is_strict:
@@ -319,32 +332,35 @@ class Gate:
             return mask.any(self.outputs.class_axis).sum(dtype=torch.float32)
         return logits.new_full((), self.outputs.positions(logits).numel(), dtype=torch.float32)
 
-    # --- rounds of agreement -----------------------------------------------------------------------------------------
+    # --- consensus rounds -----------------------------------------------------------------------------------------------
 
     def take_tally(self) -> Tensor:
-        """What this rank has counted since the last call, as int64, to be summed over the ranks and passed to `judge`.
+        """Return this rank's statistics since the last call, as int64. Sum them over the ranks, and pass the result to
+        `judge`.
 
         Counts that a device has not finished computing are returned by a later call.
         """
         return self._tally.take()
 
     def judge(self, tally: Tensor) -> list[GateDecision]:
-        """Judge the teachers by the sum of all ranks' tallies. Returns what has changed, the same on every rank."""
+        """Evaluate the teachers on the statistics summed over all ranks. Returns a decision for each teacher that is
+        newly gated or readmitted, the same on every rank."""
         self._evidence += tally
-        verdicts = (self._judge(teacher) for teacher in self._teachers)
-        return [verdict for verdict in verdicts if verdict is not None]
+        decisions = (self._evaluate(teacher) for teacher in self._teachers)
+        return [decision for decision in decisions if decision is not None]
 
     def begin_trial(self) -> None:
-        """From now on, measure a mean of weights."""
+        """Start measuring the loss of the averaged weights (`MEAN`)."""
         self._forget(MEAN)
         self.on_trial = frozenset((MEAN,))
 
     def end_trial(self) -> None:
-        """There is no mean to be measured any more."""
+        """Stop measuring the loss of the averaged weights."""
         self.on_trial = frozenset()
 
     def conclude_trial(self, *, is_last_chance: bool) -> GateDecision | None:
-        """The result of the present trial. None if nothing has been measured or, except at the last chance, too little."""
+        """Return the result of the current trial. It is None if nothing has been measured yet or, unless this
+        `is_last_chance`, too few predictions."""
         if self.outputs.kind == "none" and not self.has_batches:
             return GateDecision(MEAN, False, None, None)
         counts, _ = read_counts(self._evidence[self._rows[MEAN]])
@@ -368,7 +384,7 @@ class Gate:
             return half
         return min(half, max((self._guessing_loss - student_loss) / 4, MIN_TRIAL_MARGINS * self._margin))
 
-    def _judge(self, teacher: str) -> GateDecision | None:
+    def _evaluate(self, teacher: str) -> GateDecision | None:
         is_gated = teacher in self._gated
         if self._gated.get(teacher):
             self._gated[teacher] -= 1
@@ -402,9 +418,9 @@ class Gate:
         return GateDecision(teacher, False, loss, student_loss)
 
     def renew(self, teacher: str) -> None:
-        """A newer version has replaced the last one.
+        """Record that a newer version of the teacher has been loaded.
 
-        Measurements of the old version that have not been judged yet count only while there are too few of newer ones.
+        Measurements of the old version that have not been evaluated yet are only used while the new version has too few.
         """
         row = self._rows[teacher]
         self._tally.renew(row)
@@ -420,12 +436,12 @@ class Gate:
         self._evidence[row] = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain data: the gated teachers. Measurements are left out, because after a resume teachers are loaded and measured
-        again."""
+        """Return the gated teachers as plain data. The measurements are not saved, because teachers are loaded and
+        measured again after a resume."""
         return {teacher: {"rest_rounds": rest_rounds} for teacher, rest_rounds in self._gated.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`, ignoring former teachers."""
+        """Restore the state that `state_dict` returned, ignoring sites that are no longer teachers."""
         self._gated = {
             teacher: saved["rest_rounds"] for teacher, saved in state.items() if teacher in self._rows
         }
@@ -433,12 +449,13 @@ class Gate:
 
 
 def _is_known_true(flag: Tensor) -> bool:
-    """To read a flag on a GPU would wait for it."""
+    """Whether `flag` is on the CPU and true. A flag on a GPU is not read, since that would synchronise with the
+    device."""
     return flag.is_cpu and bool(flag)
 
 
 def _are_enough(counts: GateCounts) -> bool:
-    """Whether a teacher can be judged by these counts."""
+    """Whether these statistics suffice to evaluate a teacher."""
     if counts.num_broken:
         return True
     return counts.num_predictions >= MIN_PREDICTIONS if counts.num_measured else counts.num_run > 0

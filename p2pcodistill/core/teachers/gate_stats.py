@@ -20,19 +20,19 @@ class GateCounts(NamedTuple):
     """One teacher's statistics over some batches."""
 
     num_run: float
-    """Batches that are evidence about it. Those that are not among `num_measured` had no targets."""
+    """The number of batches that count as evidence. Those that are not in `num_measured` had no targets."""
     num_broken: float
-    """Batches on which its predictions were not finite."""
+    """The number of batches on which the teacher's predictions were not finite."""
     num_measured: float
-    """Batches on which its loss was compared with the student's."""
+    """The number of batches on which the teacher's loss was compared with the student's."""
     num_predictions: float
-    """The predictions in those."""
+    """The number of predictions in the measured batches."""
     sum_loss: float
     sum_student_loss: float
 
     @property
     def loss(self) -> float:
-        """Its mean loss, if any was measured."""
+        """The teacher's mean loss. It requires at least one measured batch."""
         return self.sum_loss / self.num_measured
 
     @property
@@ -44,13 +44,13 @@ class GateCounts(NamedTuple):
 _NUM_COUNTS = len(GateCounts._fields)
 NUM_COLUMNS = 2 * _NUM_COUNTS
 _UNITS = 1 << 20
-"""Sums travel as whole numbers of these units, so that the result does not depend on the order in which the ranks' are
-added."""
+"""The sums are scaled by this factor and reduced as integers, so that the result does not depend on the order in which
+the ranks are added."""
 
 
 def read_counts(row: Tensor) -> tuple[GateCounts, GateCounts]:
-    """The counts in a row of what `GateAccumulator.take` returns: of the version in use, and of it and the earlier ones
-    together."""
+    """Parse one row of the result of `GateAccumulator.take`. Returns the counts of the version in use, and those of that
+    version and the earlier ones together."""
     numbers = row.tolist()
     own, earlier = numbers[:_NUM_COUNTS], numbers[_NUM_COUNTS:]
     return (
@@ -60,7 +60,7 @@ def read_counts(row: Tensor) -> tuple[GateCounts, GateCounts]:
 
 
 def count_as_earlier(tally: Tensor, rows: Iterable[int]) -> None:
-    """From now on, counts of the versions in use belong to earlier versions."""
+    """In these `rows`, move the counts of the version in use to the columns of the earlier versions."""
     for row in rows:
         tally[row, _NUM_COUNTS:] += tally[row, :_NUM_COUNTS]
         tally[row, :_NUM_COUNTS] = 0
@@ -75,8 +75,8 @@ class GateAccumulator:
         # Views are made once: for a small model, indexing costs as much as adding.
         self._own = self._sums[:, :_NUM_COUNTS].unbind()
         self._num_run, self._num_broken = self._sums[:, 0].unbind(), self._sums[:, 1].unbind()
-        # For a transfer from a GPU: the copy, the event that signals its arrival, and the rows in it that no longer count,
-        # or that belong to an earlier version by now.
+        # The state of an asynchronous copy from a GPU: the pinned buffer, the event that signals completion, and the rows
+        # that have been cleared or renewed since the copy began.
         self._arriving = (
             torch.zeros(shape, dtype=torch.float32, device="cpu", pin_memory=True)
             if device.type == "cuda"
@@ -91,18 +91,19 @@ class GateAccumulator:
         self._own[row].add_(torch.stack(list(counts)).to(self._sums.device))
 
     def add_unmeasured(self, row: int, is_finite: Tensor, *, has_targets: bool) -> None:
-        """Count a batch on which no loss was measured. If one could have been, finite predictions are no evidence."""
+        """Count a batch on which no loss was measured. If it had targets, it only counts if the predictions were not
+        finite."""
         self._num_broken[row].add_((~is_finite).to(self._sums.device))
         if not has_targets:
             self._num_run[row].add_(1)
 
     def clear(self, row: int) -> None:
-        """Forget what has been counted in this row."""
+        """Reset the counts in this row."""
         self._sums[row] = 0.0
         self._cleared.add(row)
 
     def renew(self, row: int) -> None:
-        """What has been counted in this row belongs to an earlier version."""
+        """Attribute the counts in this row to an earlier version, because a newer one has been loaded."""
         count_as_earlier(self._sums, [row])
         self._renewed.add(row)
 

@@ -20,17 +20,18 @@ Write: TypeAlias = Callable[[nn.Module, int, int], Tensor]
 """(teacher, num_rows, num_tokens) -> token ids of that shape."""
 
 TEMPERATURE = 0.8
-"""Below 1, text stays closer to what the model has read."""
+"""The sampling temperature. Below 1, the text stays closer to the model's training data."""
 _PRIME = (1 << 24) - 3
 CACHE_KEYS = ("cache", "past_key_values", "cache_params", "state")
-"""What models of transformers call their cache. An output may also answer to the older names, with a warning."""
+"""The names under which transformers models return their cache. An output may also accept deprecated names, with a
+warning."""
 
 
 def tokens_in(inputs: Any, targets: Any) -> Tensor:
     """The tokens_BT of a batch. Raises ValueError if its inputs are something else."""
     if isinstance(inputs, tuple) and len(inputs) == 2 and inputs[1] is targets:  # as nanoGPT takes them
         inputs = inputs[0]
-    inputs = getattr(inputs, "keywords", inputs)  # a call that a Trainer has made
+    inputs = getattr(inputs, "keywords", inputs)  # the arguments of a call that a Trainer has made
     tokens_BT = inputs.get("input_ids") if isinstance(inputs, Mapping) else inputs
     if not isinstance(tokens_BT, Tensor) or tokens_BT.ndim != 2 or tokens_BT.is_floating_point():
         raise ValueError("the inputs are neither a matrix of token ids nor a dict with input_ids")
@@ -42,7 +43,8 @@ def _is_of_transformers(model: Any) -> bool:
 
 
 def _uniform(shape: tuple[int, ...], seed: int, tokens_BT: Tensor) -> Tensor:
-    """Random numbers in [0, 1) on the device of `tokens_BT`, which they depend on without waiting for them.
+    """Return random numbers in [0, 1) on the device of `tokens_BT`. They depend on the `seed` and on the tokens, but
+    computing them does not synchronise with the device.
 
     Ranks that share a batch, as under tensor parallelism, have to draw the same text, and other ranks should not.
     """
@@ -60,7 +62,7 @@ class TextRunner:
         self._takes_keywords = isinstance(getattr(inputs, "keywords", inputs), Mapping)
         self._takes_targets = type(inputs) is tuple
         self.lacks_cache = False
-        """Whether a model has had to read its whole text again for each token."""
+        """Whether a model has no cache, so that it had to process the whole prefix again for each token."""
 
     def run(self, model: nn.Module, tokens_BT: Tensor, state: State = None) -> tuple[Tensor, State]:
         """The logits_BTV, which may be sharded or `HeadLogits`, and the next state."""
@@ -72,9 +74,9 @@ class TextRunner:
         return self._forward(model, inputs, state)
 
     def sample(self, model: nn.Module, like_BT: Tensor, num_rows: int, seed: int) -> Tensor:
-        """Rows as long as those of `like_BT`, each of which begins with one of its tokens. They go on after an end of text,
-        as packed rows do."""
-        if not has_shards(model):  # the parts of a sharded model cannot run by themselves
+        """Sample `num_rows` sequences with the length of those in `like_BT`, each starting with a random token of
+        `like_BT`. They continue after an end-of-text token, as packed sequences do."""
+        if not has_shards(model):  # a sharded model's submodules cannot run on their own
             model = next(filter(_is_of_transformers, model.modules()), model)
         draws_TB1 = _uniform((like_BT.shape[1], num_rows, 1), seed, like_BT)
         tokens = [like_BT.flatten()[(draws_TB1[0] * like_BT.numel()).long() % like_BT.numel()]]
@@ -85,8 +87,8 @@ class TextRunner:
             )
             self.lacks_cache |= cache is None
             logits_BV = gather_logits(logits_BTV, keeps_head=False)[:, -1].float()
-            # Unlike `multinomial`, this cannot fail on logits that are not finite.
-            # It adds whole numbers, because deterministic mode may refuse a cumulative sum of others on CUDA.
+            # Unlike `multinomial`, this cannot fail on logits that are not finite. It sums integers, because
+            # deterministic mode may refuse a floating-point `cumsum` on CUDA.
             shares_BV = (logits_BV / TEMPERATURE).softmax(-1).nan_to_num()
             sums_BV = (shares_BV * 2.0**40).long().cumsum(-1).to(draws_B1.device)
             tokens.append((sums_BV < draws_B1 * sums_BV[:, -1:]).sum(-1, keepdim=True, dtype=like_BT.dtype))

@@ -11,7 +11,8 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.slabs import host_copies
 
 _BATCH_BYTES = 1 << 26
-"""So much is copied together. Parts that other ranks send take that much memory on the device."""
+"""Tensors are copied to the host in batches of about this size, which bounds the device memory of tensors received from
+other ranks."""
 
 
 class HostCheckpoint:
@@ -23,7 +24,7 @@ class HostCheckpoint:
         self.tensors: dict[str, Tensor] = {}
         batch, num_bytes, devices = dict[str, Tensor](), 0, set[torch.device]()
         for name, tensor in parts:
-            if tensor.is_meta or tensor.is_pinned():  # no frame moves the latter
+            if tensor.is_meta or tensor.is_pinned():  # decoding never overwrites pinned tensors
                 self.tensors[name] = tensor
                 continue
             batch[name], num_bytes = tensor, num_bytes + tensor.untyped_storage().nbytes()
@@ -33,5 +34,5 @@ class HostCheckpoint:
                 batch, num_bytes = {}, 0
         self.tensors |= host_copies(batch)
         for device in devices:
-            if device.type == "cuda":  # a student that is offloaded reads them on the host
+            if device.type == "cuda":  # a student with CPU offloading reads the copies on the host
                 torch.cuda.current_stream(device).synchronize()

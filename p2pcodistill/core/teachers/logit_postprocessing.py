@@ -4,8 +4,9 @@ margin, a soft cap or a mask.
     teacher's logits = steps(teacher's outputs) + (student's logits - steps(student's outputs))
 
 The steps are read from the autograd graph of each batch (`models.logit_transforms`), so they may be learnt, or differ
-between examples. A hook shows where the model ends and the loop begins. Only a model whose logits may have been changed
-gets it, from its second batch on. No model runs for this, and nothing synchronises with the device.
+between examples. A forward hook marks where the model ends and the loop's operations begin. It is only registered if the
+logits may have been post-processed, and takes effect from the next batch on. This needs no extra forward pass, and
+nothing synchronises with the device.
 """
 
 from __future__ import annotations
@@ -46,10 +47,11 @@ from p2pcodistill.core.models.rearrangement import Rearrangement, argument_mover
 from p2pcodistill.core.models.subclasses import strip_metadata
 
 _NUM_CALLS = 4
-"""A loop may call its model on other views of a batch before it passes the logits of one."""
+"""The number of recent model calls to remember. A loop may call its model on several augmented views of a batch before it
+passes the logits of one."""
 _NUM_RATIOS = 4096
 _CHANGED = -1
-"""A version that no tensor has."""
+"""A value that `Tensor._version` never has. It marks a tensor as modified in place."""
 
 
 class TraceState(enum.Enum):
@@ -63,19 +65,21 @@ class TraceState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class BatchPostprocessing:
-    """The post-processing by which the loop has got the student's `logits` in one batch. The default is none."""
+    """The post-processing by which the loop has computed the student's `logits` in one batch. The default is the
+    identity."""
 
     logits: Tensor | HeadLogits | None = None
     sight: TraceState = TraceState.UNCHANGED
     may_mask: bool = False
     steps: tuple[ElementwiseOp, ...] = ()
     outputs: Tensor | None = None
-    """What the logits were before, if that is known."""
+    """The model's outputs before the post-processing, if they are known."""
     is_shifted: bool = False
-    """Whether the steps alone do not lead from these to the logits."""
+    """Whether the logits differ from the result of applying the `steps` to the `outputs`."""
 
     def lasting_steps(self, outputs: OutputSpec) -> tuple[ElementwiseOp, ...]:
-        """What suits any other batch, such as one of a validation: no margin or prior, but the mean shift of numbers."""
+        """Return the operations that also apply to other batches, such as validation batches. Per-example margins and
+        additive priors are left out, but the mean shift of regression outputs is included."""
         if not isinstance(self.logits, Tensor):
             return ()
         is_flat = self.logits.ndim < 2
@@ -91,7 +95,8 @@ class BatchPostprocessing:
         )
 
     def of(self, theirs: Any, own: Tensor, *, is_copy: bool = True) -> Any:
-        """Another model's outputs with this change, in the form of `own`: the gathered logits, or their first rows."""
+        """Apply this post-processing to another model's outputs `theirs`. The result has the form of `own`, which is the
+        student's gathered logits, or their first rows."""
         if self.logits is None:
             return gather_like(theirs, own)
         with torch.no_grad():
@@ -99,17 +104,19 @@ class BatchPostprocessing:
                 return gather_like(_with_head_of(self.logits, theirs, is_copy=is_copy), own)
             theirs = gather_like(theirs, own)
             if theirs.shape != own.shape:
-                return theirs  # which the loss refuses
+                return theirs  # the loss function raises an error for this
             theirs = apply_ops(self.steps, theirs.to(own.dtype))
             if self.is_shifted and self.outputs is not None:
                 before = apply_ops(self.steps, full_tensor(self.outputs)[: len(own)].to(own.dtype))
-                # Where the model itself masks a class, this is NaN, and teachers have their own mask.
+                # Where the model itself masks a class, the difference is NaN. It is set to 0, since teachers mask that
+                # class themselves.
                 theirs = (own - before).nan_to_num_(0.0, 0.0, -torch.inf).add_(theirs)
             return masked_like(own, theirs) if self.may_mask else theirs
 
 
 def _with_head_of(own: HeadLogits, theirs: Any, *, is_copy: bool) -> Any:
-    """Another architecture may have no use for the student's `transform`."""
+    """Apply the mask in the student's bias, and its `transform`, to a teacher's `HeadLogits`. The `transform` is only
+    applied to a copy of the student, since it may not suit another architecture."""
     if not isinstance(theirs, HeadLogits):
         return theirs
     theirs = theirs.gathered()
@@ -121,14 +128,16 @@ def _with_head_of(own: HeadLogits, theirs: Any, *, is_copy: bool) -> Any:
 
 
 def _factor_between(before: Tensor, after: Tensor) -> ElementwiseOp:
-    """That which most numbers have in common. What has been written over the others counts as a shift."""
+    """Estimate the scale factor from `before` to `after` as the median of their ratios. Elements that were overwritten
+    are treated as a shift later."""
     own, theirs = (each.reshape(-1)[:: 1 + each.numel() // _NUM_RATIOS].float() for each in (after, before))
     ratios = (own / theirs).masked_fill(are_masked(own) | (theirs == 0), torch.nan)
     return ElementwiseOp(torch.mul, (ratios.nanmedian().nan_to_num(1.0),))
 
 
 class _Call(NamedTuple):
-    """What the model has returned, and how each tensor in it was then."""
+    """The output of one model call, and the autograd edge and version counter that each of its tensors had at that
+    time."""
 
     output: Any
     tensors: list[tuple[Tensor, Edge, int]]
@@ -139,7 +148,8 @@ class _Call(NamedTuple):
 
     @classmethod
     def of_compiled(cls, output: Any, given: Any) -> _Call:
-        """In hindsight, since compiled code shows no graph. The loop has been `given` the output, or a copy of it."""
+        """Reconstruct a call after it has run, since no autograd graph is visible inside compiled code. `given` is what
+        the loop received: the output, or a copy of it."""
         tensors = []
         for (tensor, edge, version), its in zip(cls.of(output).tensors, _trained_in(given), strict=True):
             if its is tensor:
@@ -162,11 +172,11 @@ def _trained_in(output: Any) -> list[Tensor]:
 
 
 class _Hook:
-    """Keeps the model's last outputs."""
+    """A forward hook that records the model's latest outputs."""
 
     def __init__(self) -> None:
         self.gives_copies = False
-        """For a loop that changes them in place."""
+        """Whether the hook returns clones of the outputs, which is needed if the loop modifies them in place."""
         self._calls: collections.deque[_Call] = collections.deque(maxlen=_NUM_CALLS)
         self._compiled: tuple[Any, Any] | None = None
 
@@ -174,7 +184,7 @@ class _Hook:
         if not torch.is_grad_enabled():
             return None
         given = pytree.tree_map_only(_is_trained, torch.clone, output) if self.gives_copies else output
-        if torch.compiler.is_compiling():  # more than this would break its graph
+        if torch.compiler.is_compiling():  # anything more would cause a graph break
             self._compiled = output, given
         else:
             self._calls.append(_Call.of(output))
@@ -187,14 +197,15 @@ class _Hook:
         return calls
 
 
-class _Answered:
-    """Stands for the model in the script's `forward`, and gives one answer that is already known. Nothing else can run."""
+class _ModelStub:
+    """A stub that replaces the model in the script's `forward`. It can be called once, and returns a recorded output. The
+    model's methods and submodules cannot be called through it."""
 
     def __init__(self, model: nn.Module, output: Any) -> None:
-        self._model, self._answers = model, [output]
+        self._model, self._outputs = model, [output]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self._answers.pop()
+        return self._outputs.pop()
 
     def __getattr__(self, name: str) -> Any:
         if callable(value := getattr(self._model, name)):
@@ -203,21 +214,23 @@ class _Answered:
 
 
 class PostprocessingTracker:
-    """Traces the post-processing in one rank's training batches. It adds no hook to the `model` until a batch may have
-    had some."""
+    """Traces the post-processing in one rank's training batches. It only adds a hook to the `model` once the logits of a
+    batch may have been post-processed."""
 
     def __init__(self, model: nn.Module, forward: Forward) -> None:
         self._model, self._forward = model, forward
         self._hook = _Hook()
         self._handle: RemovableHandle | None = None
-        self._settled: dict[tuple[str, ...], TraceState] = {}  # by the last operations, where no hook helps
-        self._has_followed = self._has_answered = False
+        # The results for graphs that need no further tracing, keyed by their last operations.
+        self._settled: dict[tuple[str, ...], TraceState] = {}
+        self._has_traced = self._has_stub_worked = False
         self._has_given_up = False
 
     def follow(
         self, logits: Any, inputs: Any, outputs: OutputSpec, layout: Rearrangement
     ) -> BatchPostprocessing:
-        """The change behind the `logits` of a training batch, apart from the loop's rearrangement, which is `layout`."""
+        """Trace the post-processing that produced the `logits` of a training batch. The loop's rearrangement, `layout`,
+        is not part of the result."""
         calls = self._hook.take()
         if outputs.kind == "none" or not logits.ndim:
             return BatchPostprocessing()
@@ -234,18 +247,20 @@ class PostprocessingTracker:
         if self._needs_hook(calls, operations):
             return replace(change, sight=TraceState.NEXT_TIME)
         change = self._trace(change, logits, inputs, calls, layout)
-        self._has_followed |= change.sight is TraceState.FOLLOWED
-        if not self._has_followed:
+        self._has_traced |= change.sight is TraceState.FOLLOWED
+        if not self._has_traced:
             self._settled[operations] = change.sight
             self.close()
         return change
 
     def _needs_hook(self, calls: list[_Call], operations: tuple[str, ...]) -> bool:
-        """Whether the hook has to be set, or has to work in another way, before it can show anything."""
+        """Register or adjust the hook if it cannot record this model's outputs yet. Returns whether it did, in which case
+        tracing has to wait for the next batch."""
         if self._sets_hook():
             return True
         if not calls and operations[-1] == COMPILED and self._handle and "forward" not in vars(self._model):
-            # Code into which the model's call has been compiled takes no notice of a late hook, but of this.
+            # Compiled code that has inlined the model's call ignores a hook that is added later. Setting `forward` on the
+            # instance forces a recompilation.
             add_attribute(self._model, "forward", self._model.forward)
             return True
         if not self._hook.gives_copies and any(call.is_overwritten for call in calls):
@@ -254,7 +269,7 @@ class PostprocessingTracker:
         return False
 
     def _sets_hook(self) -> bool:
-        if self._handle is not None or isinstance(self._model, torch.jit.ScriptModule):  # which takes none
+        if self._handle is not None or isinstance(self._model, torch.jit.ScriptModule):  # no hook support
             return False
         self._handle = add_forward_hook(self._model, self._hook)
         return True
@@ -272,62 +287,62 @@ class PostprocessingTracker:
             return hidden
         if not (route.steps or route.is_shifted or route.lacks_factor):
             return replace(hidden, sight=TraceState.UNCHANGED)
-        answer, start = self._as_teacher(*starts[route.start], inputs)
-        if answer is None or (of_forward := trace_transform(answer, lambda edge: edge == start)) is None:
+        result, start = self._as_teacher(*starts[route.start], inputs)
+        if result is None or (of_forward := trace_transform(result, lambda edge: edge == start)) is None:
             return hidden
-        if num_own := len(of_forward.steps) + of_forward.lacks_factor:  # the script has seen to its teachers
+        # The script's `forward` already post-processes the teachers' outputs.
+        if num_own := len(of_forward.steps) + of_forward.lacks_factor:
             has_more = len(route.steps) + route.lacks_factor > num_own
             return hidden if has_more else replace(hidden, sight=TraceState.UNCHANGED)
-        answer = layout.to_shape(answer, logits.shape)
-        is_aligned = answer.shape == logits.shape and of_forward.is_picked == route.is_picked
+        result = layout.to_shape(result, logits.shape)
+        is_aligned = result.shape == logits.shape and of_forward.is_picked == route.is_picked
         steps = route.steps
         if route.lacks_factor:
             if not is_aligned:
                 return hidden
-            steps += (_factor_between(apply_ops(steps, answer.detach()), logits.detach()),)
+            steps += (_factor_between(apply_ops(steps, result.detach()), logits.detach()),)
         return replace(
             hidden,
             sight=TraceState.FOLLOWED,
             steps=steps,
-            outputs=answer.detach() if is_aligned else None,
+            outputs=result.detach() if is_aligned else None,
             is_shifted=route.is_shifted or route.lacks_factor,
         )
 
     def _as_teacher(self, call: _Call, tensor: Tensor, inputs: Any) -> tuple[Tensor | None, Edge]:
-        """What `forward` makes of the output of a `call`, and where its graph has this `tensor` of it.
+        """Pass the recorded output of a `call` through the script's `forward`, as happens to a teacher's output. Returns
+        the result, or None on failure, and the autograd edge of `tensor` in the new graph.
 
-        The first time, it gets copies, since it might write to them."""
+        The first time, `forward` gets clones, since it might modify its tensors in place."""
         keep: Callable[[Tensor], Tensor] = (
-            Tensor.detach if self._has_answered else lambda each: each.detach().clone()
+            Tensor.detach if self._has_stub_worked else lambda each: each.detach().clone()
         )
         apart = {id(each): keep(strip_metadata(each)).requires_grad_() for each, _, _ in call.tensors}
         output = pytree.tree_map(lambda leaf: apart.get(id(leaf), leaf), call.output)
-        start, answer = edge_of(apart[id(tensor)]), None
+        start, result = edge_of(apart[id(tensor)]), None
         versions = [each._version for each in apart.values()]
-        with (
-            contextlib.suppress(Exception),
-            contextlib.ExitStack() as stack,
-        ):  # it may call parts of the model
+        # `forward` may call submodules, which the stub refuses.
+        with contextlib.suppress(Exception), contextlib.ExitStack() as stack:
             if self._forward is not forward_stateless:
                 stack.enter_context(same_random_numbers(tensor.device))
                 stack.enter_context(compiler_stance("force_eager"))
-            answered: Any = _Answered(self._model, output)
-            answer = self._forward(answered, own_containers(inputs), None)[0]
+            stub: Any = _ModelStub(self._model, output)
+            result = self._forward(stub, own_containers(inputs), None)[0]
         is_intact = versions == [each._version for each in apart.values()]
-        self._has_answered = is_intact and isinstance(answer, Tensor)
-        return answer if self._has_answered else None, start
+        self._has_stub_worked = is_intact and isinstance(result, Tensor)
+        return result if self._has_stub_worked else None, start
 
     def end_update(self) -> None:
-        """Let go of outputs that no `follow` has asked for."""
+        """Release the recorded outputs that `follow` has not consumed."""
         self._hook.take()
 
     def give_up(self) -> None:
-        """From now on, teachers only get the loop's masks."""
+        """Stop tracing. From now on, only the loop's masks are applied to teachers."""
         self._has_given_up = True
         self.close()
 
     def state_dict(self) -> dict[str, bool]:
-        """With this, the first batch after a restart is followed like any other."""
+        """Return the state of the hook, so that the first batch after a restart can be traced like any other."""
         return {
             "has_hook": self._handle is not None,
             "gives_copies": self._hook.gives_copies,
@@ -335,13 +350,13 @@ class PostprocessingTracker:
         }
 
     def load_state_dict(self, state: Mapping[str, bool]) -> None:
-        """Continue from `state`."""
+        """Restore the state that `state_dict` returned."""
         self._hook.gives_copies, self._has_given_up = state["gives_copies"], state["has_given_up"]
         if state["has_hook"]:
             self._sets_hook()
 
     def close(self) -> None:
-        """Take the hook from the model. Another batch may bring it back."""
+        """Remove the hook from the model. A later batch may register it again."""
         if self._handle is not None:
             self._handle.remove()
         remove_attribute(self._model, "forward")

@@ -24,7 +24,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.teachers.schedule import exchange_is_due
 
 ASSUMED_EXCHANGES = 30
-"""A run of unknown length is taken to last so many exchange intervals."""
+"""A run of unknown length is assumed to last this many exchange intervals."""
 FAR = 0.2
 """Sites are far apart if their progress differs by more than this, and by more than `FAR_EXCHANGES`."""
 FAR_EXCHANGES = 3
@@ -56,24 +56,28 @@ class RunClock:
         self.paces: dict[str, ProgressReport] = {}
         """What the teachers that are connected now have reported ahead of their checkpoints."""
         self.is_put_off = False
-        """Whether an exchange is due, but the last one is not complete."""
+        """Whether an exchange is due, but is postponed because the previous one is not complete."""
         self.lacks_updates = False
-        """Whether an exchange is due, but too many of its steps have been skipped."""
+        """Whether an exchange is due, but is postponed because the weights have had too few updates since the last
+        one."""
         self.exchanged = 0.0
-        """The progress that the last exchange stands for. Signs of life leave it as it is."""
+        """The progress to which the last exchange is assigned. A heartbeat checkpoint (see `is_sign_of_life_due`) in the
+        same interval does not change it."""
         self.num_exchanges = self.num_put_off = 0
-        """Those of this launch."""
+        """The number of exchanges in this launch, and the number of postponed ones."""
         self.host_s = self.link_s = 0.0
-        """On rank 0: how long these were incomplete while the site encoded or decoded, and while only its links worked."""
+        """On rank 0, the seconds for which exchanges were incomplete while the site encoded or decoded (`host_s`), and
+        while it only waited for the network (`link_s`)."""
         self.burn_in_end: int | None = None
-        """See `note_round`."""
+        """The step at which a default burn-in was ended early, if it was. See `note_round`."""
         self.has_stalled = False
-        """Whether the site's validation loss has risen, from one logged figure to the next or from one fit to the next."""
+        """Whether the site's validation loss has risen between two logged values, or between two fits."""
         self.earlier_steps: frozenset[int] = frozenset()
-        """Those at which earlier launches have published. This one may repeat their updates exactly."""
-        self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
+        """The steps at which earlier launches published. This launch may repeat their updates exactly."""
+        # Each teacher's shortest interval. It is kept when the teacher disconnects.
+        self._shortest: dict[str, float] = {}
         self._first = 0.0  # the progress at the first exchange
-        self._stretched = 0.0  # the last interval, if its exchange was put off
+        self._stretched = 0.0  # the last interval, if its exchange was postponed
         self.known_step = 0
         """The last step whose weights a neighbour may have."""
 
@@ -82,11 +86,11 @@ class RunClock:
         return self._length_of(step) is None
 
     def length(self, step: int) -> float:
-        """The steps of the whole run."""
+        """Return the number of steps of the whole run, or an assumed number if that is unknown."""
         return self._length_of(step) or ASSUMED_EXCHANGES * self._config.exchange_interval_steps
 
     def knows_length(self, step: int) -> bool:
-        """Whether that is more than an assumption."""
+        """Whether the length of the run is known, and not 0."""
         return bool(self._length_of(step))
 
     def burn_in_steps(self, step: int) -> int:
@@ -94,15 +98,17 @@ class RunClock:
         return self._config.burn_in_of(self._length_of(step), self.burn_in_end)
 
     def note_round(self, step: int, *, has_stalled: bool) -> None:
-        """Call this after each round of agreement. A default burn-in ends with the next update if the validation loss
-        `has_stalled`, since the run may stop soon. It also ends once the site is level with a teacher that waits for it."""
-        is_level = any(told.progress <= self.progress(step) for told in self.told.values())
+        """Call this after each consensus round of the ranks. A default burn-in ends with the next update if the
+        validation loss `has_stalled`, since the run may stop soon. It also ends once the site has reached the progress of
+        a teacher that waits for it."""
+        is_level = any(position.progress <= self.progress(step) for position in self.told.values())
         self.has_stalled |= has_stalled
         if (self.has_stalled or is_level) and step < self.burn_in_steps(step):
             self.burn_in_end = step + 1
 
     def teachers_wait(self, step: int) -> bool:
-        """Whether the labels still seem to help, so that teachers are not used yet."""
+        """Whether distillation is still deferred by the schedule: the validation loss has not risen, and `step` is below
+        `teachers_wait_steps`."""
         return not self.has_stalled and step < self._config.teachers_wait_steps
 
     def progress(self, step: int) -> float:
@@ -129,13 +135,14 @@ class RunClock:
         return self._config.min_interval_steps / self.length(step)
 
     def _shortest_interval(self, step: int, usual: float) -> float:
-        """The shortest that the site with the fewest steps can follow, and at most the `usual` interval."""
+        """Return the shortest interval that the site with the fewest steps can keep, but at most the `usual` interval."""
         if not self._config.exchanges_early:
             return usual
         return min(usual, max([self._own_shortest(step), *self._shortest.values()]))
 
     def planned_interval(self, step: int) -> float:
-        """Early exchanges need a teacher that takes part in them."""
+        """Return the planned interval. It is only shortened at the start of the run if a teacher has reported its own
+        shortest interval."""
         usual = self.usual_interval(step)
         return (
             _early(usual, self._shortest_interval(step, usual), self.progress(step))
@@ -151,7 +158,7 @@ class RunClock:
         return math.floor(self.progress(step) / interval + _ROUNDING) - round(num_halvings / EARLY_SHARE)
 
     def real_interval(self, step: int) -> float:
-        """The last interval or the present one, if a link has made these longer than planned."""
+        """Return the planned interval, or the last or the current one if postponing an exchange has made it longer."""
         present = self.progress(step) - (self.published or 0.0) if self.is_put_off else 0.0
         return max(self.planned_interval(step), self._stretched, present)
 
@@ -161,12 +168,13 @@ class RunClock:
         return num_steps if self._goes_by_progress else max(num_steps, self._config.exchange_interval_steps)
 
     def note_known(self, step: int) -> None:
-        """Neighbours may have the weights that the site has after `step` updates: it has taken them from one, or from the
-        training checkpoint of an earlier launch."""
+        """Record that neighbours may already have the site's weights of `step`, because the site has published them,
+        adopted them from a neighbour, or restored them from a training checkpoint."""
         self.known_step = step
 
     def may_publish(self, step: int) -> bool:
-        """Whether the weights are enough steps away from all that neighbours know, and from the last ones."""
+        """Whether `step` is at least `min_interval_steps` away from every other step whose weights neighbours may have,
+        and from the end of the run."""
         least, earlier = self._config.min_interval_steps, self.earlier_steps
         is_apart = step in earlier or earlier.isdisjoint(range(step - least + 1, step + least))
         is_near_end = _ROUNDING < (self._length_of(step) or 0) - step <= least - 1
@@ -184,7 +192,8 @@ class RunClock:
                 return True
             if self._goes_by_progress:  # progress goes back if the run turns out to be longer
                 return self._slot(self.progress(step), step) != self._slot(self.published, step)
-        first = step if self.may_publish(step - 1) else self.known_step + 1  # it may have come too soon
+        # An exchange may have become due at an earlier step, at which publishing was not allowed yet.
+        first = step if self.may_publish(step - 1) else self.known_step + 1
         return any(exchange_is_due(self._config, each, burn_in_steps) for each in range(first, step + 1))
 
     def owes_first(self, step: int) -> bool:
@@ -195,9 +204,10 @@ class RunClock:
         return _slot_of(progress, self.planned_interval(step))
 
     def may_delay_exchange(self, step: int, *, is_overdue: bool) -> bool:
-        """A neighbour that never confirms a checkpoint must not keep them from all others. So a site publishes anyway
-        when its steps have doubled, if the last exchange `is_overdue` or a third of the run ago. It only trains past its
-        floor once it has given such a neighbour up."""
+        """Whether a due exchange may be postponed until the previous one is complete. A neighbour that never acknowledges
+        a checkpoint must not block the checkpoints for all others. So the site publishes anyway once its steps have
+        doubled, provided that the last exchange `is_overdue` or was a third of the run ago. At its floor (`is_at_floor`),
+        it postpones the exchange, and only trains on after its wait for such a neighbour has timed out."""
         if self.published is None or (self.is_put_off and self.is_at_floor(step - 1)):
             return False
         patience = max(0.0 if is_overdue else 1 / 3, self.published)
@@ -205,11 +215,13 @@ class RunClock:
 
     @property
     def is_host_slower(self) -> bool:
-        """On rank 0: whether exchanges have taken their time on the site's processor, rather than on its links."""
+        """Whether encoding and decoding have delayed exchanges more than the network has. This is only valid on rank
+        0."""
         return self.host_s > self.link_s
 
     def is_at_floor(self, step: int) -> bool:
-        """Whether a site that waits would get too few exchanges if it trained on without the next."""
+        """Whether a site that waits would fall below `fewest_exchanges` if it made another step before its next
+        exchange."""
         latest = self._first + self.num_exchanges / self._config.fewest_exchanges
         return self._config.wait_s > 0 and latest < 1 and self.progress(step + 1) > latest + _ROUNDING
 
@@ -230,15 +242,17 @@ class RunClock:
 
     @property
     def is_sign_of_life_due(self) -> bool:
-        """By this rank's time: whether the site should publish, so that those who wait for it do not give it up."""
+        """Whether the site should publish a checkpoint as a heartbeat, so that the neighbours that wait for it do not
+        time out. This uses the clock of this rank."""
         return self.published is not None and 0 < self._config.wait_s / 2 <= self._now_s() - self._published_s
 
     def postpone_sign_of_life(self, delay_s: float) -> None:
-        """So much time does not count for that."""
+        """Postpone the next heartbeat by `delay_s`."""
         self._published_s = min(self._published_s + delay_s, self._now_s())
 
     def position(self, step: int, *, is_last: bool) -> RunPosition | None:
-        """The position for the checkpoint of `step`. Only a site whose file lets it wait has agreed to publish that."""
+        """Return the position to include in the checkpoint of `step`. It is None without `wait_s`, since only a site that
+        sets this key has agreed to publish its progress."""
         return (
             RunPosition(self.progress(step), self.usual_interval(step), is_last)
             if self._config.wait_s
@@ -246,22 +260,24 @@ class RunClock:
         )
 
     def pace(self, step: int, *, is_last: bool) -> ProgressReport:
-        """What such a site reports between its checkpoints."""
+        """Return the progress report that a site with `wait_s` sends between its checkpoints."""
         intervals = self.real_interval(step), self._shortest_interval(step, self.usual_interval(step))
         return ProgressReport(self.progress(step), self.published or 0.0, *intervals, is_last)
 
     # --- the teachers ----------------------------------------------------------------------------------------------------
 
-    def note_loaded(self, teacher: str, their_step: int, told: RunPosition | None) -> None:
-        """A checkpoint of `teacher` has been loaded, which has `told` this."""
+    def note_loaded(self, teacher: str, their_step: int, position: RunPosition | None) -> None:
+        """Record that a checkpoint of `teacher` has been loaded, with its step and the position that it reports, if
+        any."""
         self.told.pop(teacher, None)
-        if told is not None:
-            self.told[teacher] = told
-        reached = their_step if told is None else told.progress
+        if position is not None:
+            self.told[teacher] = position
+        reached = their_step if position is None else position.progress
         self.furthest[teacher] = max(reached, self.furthest.get(teacher, reached))
 
     def note_paces(self, paces: dict[str, ProgressReport]) -> None:
-        """The progress of a teacher only counts once it has a checkpoint here: its frames may be refused."""
+        """Record the teachers' progress reports. They only advance `furthest` once a checkpoint of the teacher has been
+        loaded, since its frames may be refused."""
         self.paces = paces
         for name, pace in paces.items():
             self._shortest[name] = pace.shortest
@@ -269,46 +285,58 @@ class RunClock:
                 self.furthest[name] = max(self.furthest[name], pace.progress)
 
     def exchange_of(self, teacher: str) -> float | None:
-        """The progress at the exchange that the loaded checkpoint of `teacher` belongs to, if it includes that."""
-        told = self.told.get(teacher)
-        return None if told is None else _slot_of(told.progress, self._planned_by(teacher, told.progress))
+        """Return the progress of the exchange to which the loaded checkpoint of `teacher` belongs, or None if that
+        checkpoint reports no position."""
+        position = self.told.get(teacher)
+        return (
+            None
+            if position is None
+            else _slot_of(position.progress, self._planned_by(teacher, position.progress))
+        )
 
     def _planned_by(self, teacher: str, progress: float) -> float:
-        told = self.told.get(teacher)
-        return 0.0 if told is None else _early(told.interval, self._shortest.get(teacher, 1.0), progress)
+        position = self.told.get(teacher)
+        return (
+            0.0 if position is None else _early(position.interval, self._shortest.get(teacher, 1.0), progress)
+        )
 
     def lead(self, teacher: str, their_step: int, step: int) -> float:
         """How far the site is ahead of the loaded checkpoint of `teacher`, as a fraction of the run."""
-        told = self.told.get(teacher)
-        return self.progress(step) - (their_step / self.length(step) if told is None else told.progress)
+        position = self.told.get(teacher)
+        return self.progress(step) - (
+            their_step / self.length(step) if position is None else position.progress
+        )
 
     def planned_with(self, teacher: str, step: int) -> float:
-        """The longer of the site's planned interval and the teacher's. Without the teacher's pace, the usual ones count."""
+        """Return the longer of the site's and the teacher's planned intervals. If the teacher sends no progress reports,
+        their usual intervals are compared instead."""
         if teacher in self.paces:
             return max(self.planned_interval(step), self._planned_by(teacher, self.progress(step)))
-        told = self.told.get(teacher)
-        return max(self.usual_interval(step), 0.0 if told is None else told.interval)
+        position = self.told.get(teacher)
+        return max(self.usual_interval(step), 0.0 if position is None else position.interval)
 
     def interval_with(self, teacher: str, step: int) -> float:
-        """The same for the real intervals."""
+        """Like `planned_with`, but also allows for the real intervals of both sites."""
         pace = self.paces.get(teacher)
         return max(self.planned_with(teacher, step), self.real_interval(step), pace.interval if pace else 0.0)
 
     def far(self, teacher: str, step: int, at_least: float = FAR) -> float:
-        """The `lead` beyond which the two sites are far apart. What the site gains during burn-in does not count."""
+        """Return the `lead` above which the two sites count as far apart. The length of the burn-in is added to it."""
         burn_in = self.burn_in_steps(step) / self.length(step)
         return burn_in + max(at_least, FAR_EXCHANGES * self.interval_with(teacher, step))
 
     def is_far(self, teacher: str, lead: float, step: int) -> bool:
-        """Whether weights with this `lead` are from another stage of training. The run may be nearly over, whatever its
-        length. So a large share of the progress so far is far, too. Sites that keep no pace often differ by half."""
+        """Whether weights with this `lead` are from another stage of training. The run may stop long before its declared
+        length, so a lead is also far if it is a large fraction of the progress so far. That fraction is higher for a
+        teacher without progress reports, since unsynchronised sites often differ by half."""
         share = 0.5 if teacher in self.paces else 0.75
         of_progress = share * (self.progress(step) - min(lead, 0.0))
         return abs(lead) > self.far(teacher, step, min(FAR, of_progress))
 
 
 def _early(usual: float, shortest: float, progress: float) -> float:
-    """The planned interval at this `progress`. Halving lets all sites meet at the same points."""
+    """Return the planned interval at this `progress`. It is the usual one halved repeatedly, so that the exchanges of all
+    sites fall on the same points."""
     interval = usual
     while interval > max(shortest, EARLY_SHARE * progress * (1 + _ROUNDING)):
         interval /= 2
@@ -316,5 +344,5 @@ def _early(usual: float, shortest: float, progress: float) -> float:
 
 
 def _slot_of(progress: float, interval: float) -> float:
-    """The last multiple of `interval`."""
+    """Round `progress` down to a multiple of `interval`."""
     return interval * math.floor(min(progress / interval, 1e18) + _ROUNDING)

@@ -48,9 +48,9 @@ class TeacherRunner:
         """By the id of an architecture: the autocast under which its half-precision weights have been tested."""
 
     def prepare(self, inputs: Any, name: str) -> Tensor:
-        """The first `dry_run` for the kind of this teacher, on a training batch and without gradients. It shows which
-        matrices can stay halved, and compiles what the student has compiled. Raises TeachersTooLargeError if the others do
-        not fit."""
+        """Make the first `dry_run` for this teacher's architecture, on a training batch and without gradients. It
+        determines which matrices can stay in half precision, and compiles the modules that are compiled in the student.
+        Raises TeachersTooLargeError if the other matrices do not fit into memory."""
         teacher, student = self._slots[name], self._student.module
         alike = [each for each in self._slots.values() if each.kind is teacher.kind]
         allow_more_graphs()
@@ -62,13 +62,14 @@ class TeacherRunner:
                 logits, state = self._from_no_state(teacher, teacher.part.module, inputs)
             return logits
 
-        def go_on() -> None:
-            """Some matrices are only used on a state. The batch need not be able to follow itself."""
+        def run_with_state() -> None:
+            """Run the batch again with the recurrent state, since some matrices are only used then. Errors are ignored,
+            because a batch need not be a valid continuation of itself."""
             if state is not None:
                 with same_random_numbers(self._device), contextlib.suppress(Exception):
                     self._forward(teacher.part.module, own_containers(inputs), state)
 
-        logits, halved = teacher.halves.try_out(run, go_on)
+        logits, halved = teacher.halves.try_out(run, run_with_state)
         self._autocasts[id(teacher.kind)] = autocast_of(self._device)
         self._budget.keep_only([each.halves for each in alike], halved)
         teacher.rest()
@@ -83,8 +84,8 @@ class TeacherRunner:
         return run() if logits is None else logits
 
     def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
-        """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
-        `follows` is for `UnallocatedCopy.runnable`."""
+        """Return a teacher's logits without a recurrent state, whether or not a checkpoint is loaded. Its carried state
+        is left unchanged. `follows` is passed to `UnallocatedCopy.runnable`."""
         teacher = self._slots[name]
         module = self._runnable(teacher)
         return teacher.halves.run(lambda: self._from_no_state(teacher, module, inputs, follows=follows))[0]
@@ -102,7 +103,8 @@ class TeacherRunner:
         return full_tensor(logits), state
 
     def _runnable(self, teacher: Teacher) -> nn.Module:
-        """Its model for the script's `forward`, under the present autocast."""
+        """Return the teacher's model. It stays in half precision only if the current autocast is the one under which that
+        was tested."""
         key = id(teacher.kind)
         is_as_tried = key in self._autocasts and self._autocasts[key] == autocast_of(self._device)
         return teacher.rest() if is_as_tried else teacher.module
@@ -138,5 +140,5 @@ class TeacherRunner:
         return full_tensor(teacher.halves.run(lambda: forward(module, own_containers(inputs), None))[0])
 
     def forget_state(self, name: str) -> None:
-        """Drop a teacher's carried state, which may be as ruined as its weights were."""
+        """Reset a teacher's recurrent state, which broken weights may have corrupted."""
         self._slots[name].state = None

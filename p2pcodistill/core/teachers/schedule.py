@@ -23,7 +23,7 @@ def distillation_weight(config: CodistillationConfig, num_steps: int, burn_in_st
 def teachers_due(
     config: CodistillationConfig, teachers: Sequence[Mapping[str, float]], num_steps: int
 ) -> Mapping[str, float]:
-    """Who teaches in the update after `num_steps`, and with which weights.
+    """Return the teachers of the update after `num_steps`, with their weights.
 
     `teachers` has one table per exchange interval; they are used in turn. The result is empty if there are none.
     """
@@ -31,8 +31,8 @@ def teachers_due(
 
 
 def round_robin_teacher(shares: Mapping[str, float], num_steps: int) -> dict[str, float]:
-    """The one teacher that stands for all in the update after `num_steps`. Each does so in its share of the updates, which
-    the golden ratio spreads evenly."""
+    """Select the one teacher that runs in the update after `num_steps`. Each teacher is selected in its share of the
+    updates, spread evenly by a golden-ratio sequence."""
     position = num_steps * (5**0.5 - 1) / 2 % 1
     for name, share in shares.items():
         if (position := position - share) < 0:
@@ -44,8 +44,8 @@ def exchange_is_due(config: CodistillationConfig, num_steps: int, burn_in_steps:
     """Whether to publish the student after `num_steps`: at the end of its burn-in, and then at every multiple of the
     interval. So a long interval does not delay the first teachers.
 
-    Before that, what the student has learned would harm its own students (Anil et al. 2018, section 2.1), however far they
-    are: this site may have started late, or again.
+    Before that, the student would be a harmful teacher for other sites (Anil et al. 2018, section 2.1), whatever their
+    progress: this site may have started late, or restarted.
     """
     if num_steps <= burn_in_steps:
         return num_steps == burn_in_steps > 0

@@ -29,23 +29,23 @@ from p2pcodistill.core.teachers.host_checkpoint import HostCheckpoint
 from p2pcodistill.errors import MalformedError
 
 _PACKING_COPIES = 6
-"""Packing a tensor takes up to so many times its size in fp16."""
+"""Packing a tensor needs temporary memory of up to this many times its size in fp16."""
 
 
 @dataclass(frozen=True)
 class TeacherArchitecture:
-    """What all teachers with the same model definition share. That is the student's definition, or one of their own."""
+    """The data shared by all teachers with the same architecture, which may be the student's or another one."""
 
     schema: Schema
     indices: dict[str, Tensor]
-    """Integer buffers that hold lists of indices, for example: the forward pass would fail with others, on a GPU for good.
-    Counters are not among them, because they begin at zero."""
+    """The constant integer buffers, such as lists of indices. Values outside their range could make the forward pass
+    fail, and on a GPU irrecoverably. Counters are not included, because they start at zero."""
 
     @classmethod
     def of(cls, part: ModelPart) -> TeacherArchitecture:
         """The architecture of the model that `part` belongs to."""
         indices = {
-            name: tensor.to("cpu", torch.int64, copy=True)  # most unsigned ones cannot be compared
+            name: tensor.to("cpu", torch.int64, copy=True)  # most unsigned dtypes do not support comparisons
             for name, tensor in part.integers().items()
             if len(torch.unique(tensor)) > 1
         }
@@ -56,7 +56,7 @@ class TeacherArchitecture:
         has this architecture: a buffer that its training has changed is a counter, and may have any value."""
         state = student.integers() if self.indices and student is not None else self.indices
         for name, before in self.indices.items():
-            theirs = reference.tensors.get(name, before).long()  # tied ones travel once
+            theirs = reference.tensors.get(name, before).long()  # tied buffers are only sent once
             if theirs.is_meta:
                 continue  # the rank that owns it checks it
             is_within = before.min() <= theirs.min() and theirs.max() <= before.max()
@@ -82,35 +82,39 @@ class Teacher:
     start: Tensor | None = field(default=None, repr=False)
     state: State = field(default=None, repr=False)
     is_averaged: bool = False
-    """Whether the student may average its weights with these."""
+    """Whether the student may average its weights with this teacher's."""
     teaches: bool = True
-    """False while it is neither run nor fitted; the same on every rank."""
+    """Whether the teacher is enabled for distillation. If not, it does not run and gets no fitted weight. It is the same
+    on every rank."""
     unallocated: UnallocatedCopy | None = field(default=None, repr=False)
-    """If the part only has memory while it is needed."""
+    """Set if the model's weights are only allocated while they are needed."""
     is_on_host: bool = False
-    """Whether its checkpoints are `held` there; the same on every rank. A rank may have a model of them as well."""
+    """Whether the teacher's checkpoints are kept in host memory (`held`). It is the same on every rank, but a single rank
+    may also have loaded them into a model."""
     held: HostCheckpoint | None = field(default=None, repr=False)
     is_shown: bool = False
-    """Whether the script has been given the model, which then has to stay."""
+    """Whether the model has been handed to the script, after which it must not be freed."""
     _halves: HalfPrecisionWeights = field(default_factory=HalfPrecisionWeights, repr=False)
     arrival: tuple[torch.device, torch.cuda.Event] | None = field(default=None, repr=False)
-    """Ends the copying of its checkpoint to a GPU, which goes on beside training."""
+    """The GPU, and the CUDA event that marks the end of the asynchronous copy of the checkpoint to it."""
 
     @property
     def part(self) -> ModelPart:
-        """What is queued for it from now on finds its checkpoint there."""
+        """The exchanged part of the model. Accessing it makes the current stream wait until the checkpoint has been
+        copied."""
         self.await_arrival()
         return self._part
 
     @property
     def halves(self) -> HalfPrecisionWeights:
-        """The matrices that rest in two bytes. The `part` has them as they are at present, and the `module` widened."""
+        """The matrices that are stored in half precision between uses. `part` has them in their current dtype, whereas
+        `module` upcasts them."""
         self.await_arrival()
         return self._halves
 
     @property
     def is_wide(self) -> bool:
-        """Whether they are widened at present."""
+        """Whether the half-precision matrices are currently upcast."""
         return self._halves.is_wide
 
     def fill(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
@@ -120,8 +124,8 @@ class Teacher:
 
     @contextlib.contextmanager
     def arriving(self, reference: Reference, copy_stream: CopyStream) -> Iterator[None]:
-        """The context to `fill` it from this `reference` on a side stream, if it has a GPU with room. Training only waits
-        for that when it needs the teacher, or after its next update."""
+        """A context in which `fill` copies this `reference` on a side stream, if the teacher is on a GPU with enough free
+        memory. The training stream only waits for the copy when it needs the teacher, or after its next update."""
         largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
         num_bytes = largest_bytes * (_PACKING_COPIES if self.packed else 1)
         if copy_stream.gpu is None or not copy_stream.pool.claim(num_bytes):
@@ -135,7 +139,7 @@ class Teacher:
                 self.arrival = copy_stream.gpu, record_event(copy_stream.stream)
 
     def await_arrival(self) -> None:
-        """Let the current stream wait for the checkpoint. The host goes on."""
+        """Make the current stream wait for the copy of the checkpoint, without blocking the host."""
         if self.arrival is not None:
             (gpu, event), self.arrival = self.arrival, None
             torch.cuda.current_stream(gpu).wait_event(event)
@@ -147,13 +151,13 @@ class Teacher:
 
     @property
     def module(self) -> nn.Module:
-        """The model, in eval mode and in the student's dtypes. It stays so until the end of the step."""
+        """The model, in eval mode and upcast to the student's dtypes. It stays upcast until `rest` is called."""
         module = self.part.module
         self.halves.widen()
         return module
 
     def rest(self) -> nn.Module:
-        """The model with its `halves` at rest."""
+        """Cast the `halves` back to half precision, and return the model."""
         module = self.part.module
         self.halves.narrow()
         return module

@@ -8,14 +8,14 @@ For the version of a teacher that is in use here,
   between the checkpoints of a teacher that publishes rarely, and after a teacher has finished. A limit should allow for
   that.
 
-Neither is the lag (the student's step minus the teacher's): no limit keeps a site out for being slow. But a version that
+Neither is the lag (the student's step minus the teacher's): no limit excludes a site for being slow. But a version that
 lags far is *outdated*, and the gate is stricter with it.
 
 Ages are measured with the site's own monotonic clocks, never with wall clocks. Rank 0 counts from the consensus round in
 which it first saw that version or a newer one. The node, which outlives the ranks, passes its own ages to a new launch;
 the larger age counts. Rank 0's ages are saved in training checkpoints and continue from there, so that a restart does not
-make a teacher young. Time while the node is down does not count, as nothing newer could be received then. All ranks
-receive the ages of the same moment, and so decide alike.
+reset a teacher's age. Time while the node is down does not count, as nothing newer could be received then. All ranks
+receive the ages of the same moment, and so make the same decisions.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class StalenessLimits:
         self._config = config
         self._ages_s: dict[str, float] = {}
         self.staleness_steps: dict[str, int] = {}
-        """By how many steps each teacher was behind what it had announced, when last noted."""
+        """The staleness of each teacher in steps, as of the last call of `note`."""
         self._expired: dict[str, Version] = {}
 
     @property
@@ -71,13 +71,13 @@ class StalenessLimits:
         return step - version.step > max(version.step, 2 * self._config.exchange_interval_steps)
 
     def age_s(self, teacher: str) -> float:
-        """The teacher's age when last noted."""
+        """Return the teacher's age as of the last call of `note`."""
         return self._ages_s.get(teacher, 0.0)
 
     def note(
         self, teacher: str, version: Version, stale_steps: int, age_s: float, *, is_revoked: bool = False
     ) -> str | None:
-        """Note how fresh the version in use is. A version that `is_revoked` always exceeds the limits.
+        """Record the staleness and the age of the version in use. A version that `is_revoked` always exceeds the limits.
 
         Returns the reason if the version exceeds a limit and did not before, otherwise None.
         """

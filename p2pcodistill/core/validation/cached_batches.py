@@ -31,7 +31,7 @@ from p2pcodistill.core.validation.predictions import CachedPredictions
 from p2pcodistill.core.validation.replay import ReplayCheck, ReplayResult
 
 NUM_BATCHES = 16
-"""The most that are kept of a validation."""
+"""The maximum number of batches that are cached from one validation."""
 
 
 class CachedValidationBatches:
@@ -42,24 +42,26 @@ class CachedValidationBatches:
         self.step = step
         self.kept: list[CachedBatch] = []
         self.first = CachedPredictions(gate.outputs, gate.criterion, ranks)
-        """The logits that came with the first batch, if there is a criterion."""
+        """The logits that the loop passed with the first batch, if the script has its own criterion."""
         self.failure = "only some ranks have one"
-        """Why `predict` may have added nothing."""
+        """The reason to report if `predict` has added no predictions."""
         self.check: ReplayCheck | None = None
         self.replay = ReplayResult.SAME
-        """What the `check` has found."""
+        """The result of the `check`."""
         self.at_once: tuple[Collection[str], CachedPredictions] | None = None
-        """The teachers that run beside the student as the batches come, and what they have predicted."""
+        """The teachers that run together with the student on each batch as soon as the loop passes it, and their
+        predictions."""
         self._states: dict[str, State] = {}
         self._losses: list[Tensor] = []
         self._num_batches = self._batch_size = 0
         self._stride = 1
-        self._has_moved_on = self._is_check_due = False
+        self._has_trained_since = self._is_check_due = False
 
     def add(self, batch: Batch) -> None:
-        """Validation data may be sorted, so the sample is spread over them, unless a state is carried through them."""
-        if type(batch.logits) is Tensor:  # to gather others would take all ranks
-            with contextlib.suppress(Exception):  # `predict` tells what is wrong with a batch
+        """Add a validation batch to the sample. Validation data may be sorted, so the sample is spread evenly over the
+        batches. For a model with a recurrent state, it consists of the first batches instead."""
+        if type(batch.logits) is Tensor:  # gathering other types would need all ranks
+            with contextlib.suppress(Exception):  # `predict` reports what is wrong with a batch
                 self._note_loss(batch)
         if self._num_batches % self._stride == 0 and self._is_full and not self._bank.runner.carries_state:
             self._thin_out()
@@ -76,8 +78,8 @@ class CachedValidationBatches:
             kept.num_bytes += masked.nbytes
         return kept
 
-    def _as_in_loop(self, logits: Any, batch: CachedBatch) -> Any:
-        """With the loop's change."""
+    def _postprocess(self, logits: Any, batch: CachedBatch) -> Any:
+        """Apply the training loop's rearrangement, post-processing and class mask to a model's outputs."""
         if self._gate.outputs.kind == "none":
             logits = part_of_shape(logits, batch.logits_shape)
         if not isinstance(logits, Tensor):
@@ -90,7 +92,8 @@ class CachedValidationBatches:
 
     @property
     def size(self) -> int:
-        """About how many numbers a model puts out on the batches that are kept, once any has run."""
+        """The approximate number of elements in a model's outputs on all cached batches. It is 0 until a model has
+        run."""
         return self._batch_size * len(self.kept)
 
     def _thin_out(self) -> None:
@@ -103,39 +106,41 @@ class CachedValidationBatches:
         if self.at_once and self._bank.student.is_sharded and not try_barrier(self._ranks, self._bank.device):
             return
         self.kept.append(batch)
-        self._has_moved_on, self._is_check_due = False, True
-        with self._trying():
+        self._has_trained_since, self._is_check_due = False, True
+        with self._recording_errors():
             if self.check is not None:
                 self.check.note(batch)
             if self.at_once is not None:
-                # Compiled code could overwrite the logits that the script has just shown.
+                # Run eagerly, since compiled code could overwrite the logits that the script has just passed.
                 with same_random_numbers(self._bank.device), self._as_teacher():
                     eagerly(functools.partial(self._run, batch, *self.at_once, self._states))
 
     def note_training(self) -> None:
-        """A training batch has come, so that the loop's variables are no longer those of this validation."""
-        self._has_moved_on = self._is_check_due = True
+        """Record that a training batch has arrived, so the loop's variables no longer belong to this validation."""
+        self._has_trained_since = self._is_check_due = True
         if self.check is not None and self.check.needs_student:
             self.end_check()
 
     def end_check(self) -> None:
-        """Call this before a replay, and before teachers are swapped. It is repeated once the loop has trained."""
+        """Complete a pending replay check. Call this before a replay, and before new teacher checkpoints are loaded. The
+        check becomes pending again once the loop has trained."""
         if self.check is not None and self.check.seen and self._is_check_due:
             found, self._is_check_due = ReplayResult.OTHER, False
-            with self._trying():
+            with self._recording_errors():
                 found = self.check.compare()
             self.replay = max(self.replay, found)
-            if self._has_moved_on:
+            if self._has_trained_since:
                 self.check.close()
 
     @contextlib.contextmanager
-    def _trying(self) -> Iterator[None]:
-        """A teacher may cache tensors, and those from inference mode could not be overwritten by its next version."""
+    def _recording_errors(self) -> Iterator[None]:
+        """Run without gradients, and record an error in `failure` unless the model is sharded. Inference mode is
+        disabled: a teacher may cache tensors, and its next checkpoint could not overwrite inference tensors."""
         try:
             with torch.inference_mode(False), torch.no_grad():
                 yield
         except Exception as error:
-            if self._bank.student.is_sharded:  # the other ranks are gathering weights
+            if self._bank.student.is_sharded:  # the other ranks are in an all-gather
                 raise
             self.failure = f"{type(error).__name__}: {error}"
 
@@ -157,16 +162,17 @@ class CachedValidationBatches:
         return batch if mask is None else batch._replace(mask=self._gate.outputs.spread(mask, batch.logits))
 
     def losses(self) -> list[float]:
-        """Those of the logits that came with the batches."""
+        """Return the finite losses of the logits that the loop passed with its batches."""
         return [loss for loss in map(float, self._losses) if math.isfinite(loss)]
 
     def predict(self, teachers: Collection[str], into: CachedPredictions) -> None:
-        """On every rank: run the student and these `teachers`. Raises what `forward` and the criterion raise."""
+        """Run the student and these `teachers` on the cached batches, and add their predictions `into` the cache. All
+        ranks have to call this. Errors of `forward` and of the criterion propagate."""
         if self._bank.student.is_sharded:
             del self.kept[self._ranks.min_max(len(self.kept))[0] :]
         states: dict[str, State] = {}
         with self._as_teacher():
-            for batch in self.kept:  # those that were drawn one by one do not continue each other
+            for batch in self.kept:  # batches from `draw` share no recurrent state
                 self._run(batch, teachers, into, states if self._num_batches else {})
 
     def _as_teacher(self) -> contextlib.AbstractContextManager[None]:
@@ -181,12 +187,12 @@ class CachedValidationBatches:
             predicted = {}
             for name, model in models.items():
                 logits, states[name] = self._forward(model, own_containers(inputs), states.get(name))
-                logits = self._as_in_loop(full_tensor(logits), batch)
+                logits = self._postprocess(full_tensor(logits), batch)
                 # With CUDA graphs, the next model's call overwrites this output.
                 predicted[name] = logits.clone() if teachers and isinstance(logits, Tensor) else logits
             own = self._gate.comparable(predicted.pop(""))
             self._batch_size = max(self._batch_size, math.prod(own.shape))
             try:
                 into.add(self._spread(Batch(own, inputs, targets, mask)), predicted)
-            except ValueError as error:  # sharded ranks have to go on together
+            except ValueError as error:  # the ranks of a sharded model have to stay in step
                 self.failure = str(error)

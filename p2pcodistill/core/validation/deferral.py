@@ -17,49 +17,53 @@ from p2pcodistill.core.validation.validator import Validator
 class DistillationDeferral:
     """Tracks whether all teachers are deferred. All ranks make the same calls, and have the same attributes."""
 
-    def __init__(self, judge: Validator, need: DistillationTrigger, clock: RunClock) -> None:
-        self._judge, self._need, self._clock = judge, need, clock
-        self.is_waiting = not need.admits_all(0)
-        """Whether all teachers wait, so that their weights are not used."""
+    def __init__(self, validator: Validator, trigger: DistillationTrigger, clock: RunClock) -> None:
+        self._validator, self._trigger, self._clock = validator, trigger, clock
+        self.is_waiting = not trigger.admits_all(0)
+        """Whether distillation is deferred for all teachers, so that their fitted weights are not used."""
         self.first_step: int | None = None
-        """The step from which a teacher has taught before the end of burn-in."""
+        """The step at which distillation began, if that was before the end of burn-in."""
         self.source, self._loss = "", math.inf
-        """On what the student was last measured, and its loss there."""
+        """The kind of data on which the student was last evaluated, and its loss on them."""
 
     def decide(self, step: int) -> None:
-        """Ask the need anew."""
-        need = self._need
-        self.is_waiting = not (need.admits_all(step) or need.admitted(self._judge.bank.teaching, step))
-        if need.leaders and self.first_step is None and step < self._clock.burn_in_steps(step):
+        """Update `is_waiting` and `first_step` from the trigger's current state."""
+        trigger = self._trigger
+        self.is_waiting = not (
+            trigger.admits_all(step) or trigger.admitted(self._validator.bank.teaching, step)
+        )
+        if trigger.leaders and self.first_step is None and step < self._clock.burn_in_steps(step):
             self.first_step = step
 
     def teachers(self) -> tuple[set[str], bool]:
-        """Who waits with all others, and whether that is because the student is known not to overfit."""
-        if not (self.is_waiting and self._judge.bank.teaching):
+        """Return all teachers if distillation is deferred, and whether that is because the student is known not to
+        overfit."""
+        if not (self.is_waiting and self._validator.bank.teaching):
             return set(), False
-        return {*self._judge.bank.teaching}, not math.isnan(self._need.gap)
+        return {*self._validator.bank.teaching}, not math.isnan(self._trigger.gap)
 
     def look(self, step: int, num_classes: int | None) -> None:
-        """While all teachers wait, it is the student's own loss that has to be fresh."""
-        judge = self._judge
-        with judge.asking("stall"), contextlib.suppress(UnusableError):  # which the judge has told
-            if judge.can_mix:
-                found = judge.mixtures((), num_classes, finds_label_loss=not self._need.is_for_all)
-                self._need.note_validation(found.label_loss, step)
+        """Validate the student alone. While distillation is deferred, its loss shows when it starts to overfit."""
+        validator = self._validator
+        with validator.asking("stall"), contextlib.suppress(UnusableError):  # the validator has warned
+            if validator.can_mix:
+                found = validator.mixtures((), num_classes, finds_label_loss=not self._trigger.is_for_all)
+                self._trigger.note_validation(found.label_loss, step)
                 self.note_loss(found.loss_of({}), step, found.source)
             else:
-                self.note_loss(judge.loss(), step, "own validation")
+                self.note_loss(validator.loss(), step, "own validation")
 
     def note_loss(self, loss: float, step: int, source: str) -> None:
-        """A look or a fit has measured the student. If its validation loss rises while it waits, it has stalled."""
-        if source == "own validation" and self._judge.returns_metric:
-            self._judge.known_loss = step, loss
+        """Record a loss of the student, from `look` or from a fit. If its validation loss rises while distillation is
+        deferred, training counts as stalled."""
+        if source == "own validation" and self._validator.returns_metric:
+            self._validator.known_loss = step, loss
         if self.is_waiting and source.endswith("validation") and source == self.source:
             self._clock.has_stalled |= loss > self._loss
         self.source, self._loss = source, loss
 
     def state_dict(self) -> dict[str, Any]:
-        """Entries for the state of the fit."""
+        """Return the entries that this class adds to the fit's `state_dict`."""
         return {
             "is_waiting": self.is_waiting,
             "first_step": self.first_step,
@@ -67,6 +71,6 @@ class DistillationDeferral:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from the `state` of the fit."""
+        """Restore these entries from the fit's `state`."""
         self.is_waiting, self.first_step = state["is_waiting"], state["first_step"]
         self.source, self._loss = state["last_fit"]

@@ -32,7 +32,7 @@ from p2pcodistill.core.validation.predictions import count_positions
 
 _NUM_COMPARED = 64
 _SAME_DATA = 0.02
-"""Two passes over the same rows may differ by this share of the loss, if the rows come in other batches."""
+"""The relative tolerance between two validation passes over the same examples, which may be batched differently."""
 
 
 class UnusableError(Exception):
@@ -40,7 +40,8 @@ class UnusableError(Exception):
 
 
 class _Prediction(NamedTuple):
-    """What a teacher has returned, and what it has passed to loss functions on the way."""
+    """A teacher's returned logits, and the tensors that it passed to loss functions during its forward pass
+    (`scored`)."""
 
     logits: Tensor | None
     scored: list[Tensor]
@@ -83,11 +84,11 @@ class Ensemble:
         self._outputs = outputs
         self._num_classes = num_classes
         self._functions = LOSS_FUNCTIONS[outputs.kind or "classes"]
-        self._watch: LabelLossProbe | None = None
+        self._probe: LabelLossProbe | None = None
         self.label_loss = math.nan
-        """The student's default loss, if `student_loss` was to find it and could."""
+        """The student's default loss, if `student_loss` was called with `finds_label_loss` and could measure it."""
         self.temperatures: Sequence[float] = ()
-        """Those at which the student may validate better, if `student_loss` was to temper it."""
+        """The candidate temperatures for calibrating the student, if `student_loss` was called with `tempers`."""
         self._odds: Mapping[str, float] = {}
         self._temperature = 1.0
         self._num_positions = {"returned": 0, "scored": 0}
@@ -102,23 +103,24 @@ class Ensemble:
 
     @property
     def num_positions(self) -> int:
-        """For how many the student has given predictions in the last call, on this rank."""
+        """The number of positions that the student predicted on this rank in the last validation."""
         return max(self._num_positions.values())
 
     def student_loss(self, expected: float | None, *, finds_label_loss: bool, tempers: bool) -> float:
-        """That of the student alone. Raises UnusableError, also if it is not as `expected`."""
+        """Return the validation loss of the student alone. Raises UnusableError if the validation cannot evaluate
+        mixtures, or if the loss differs from `expected`."""
         if self._bank.runner.carries_state:
             raise UnusableError("the model carries a state from batch to batch")
-        watch = LabelLossProbe(self._outputs, self._num_classes, tempers=tempers)
-        self._watch = watch if finds_label_loss or tempers else None
+        probe = LabelLossProbe(self._outputs, self._num_classes, tempers=tempers)
+        self._probe = probe if finds_label_loss or tempers else None
         try:
             loss = self.loss({})
         finally:
-            self._watch = None
+            self._probe = None
         if finds_label_loss:
-            self.label_loss = watch.loss(self._ranks, loss)
+            self.label_loss = probe.loss(self._ranks, loss)
         if tempers:
-            self.temperatures = watch.temperatures(self._ranks)
+            self.temperatures = probe.temperatures(self._ranks)
         if not self._on_any_rank(self._has_predictions):
             raise UnusableError("it gets no logits from a call of the model that it is given")
         if not math.isfinite(loss):
@@ -130,7 +132,8 @@ class Ensemble:
         return loss
 
     def require_dependence(self, student_loss: float) -> None:
-        """Raise UnusableError if the validation reads outputs that are not mixed: opposite logits change nothing."""
+        """Raise UnusableError if the validation only reads outputs that are not mixed. The test is whether inverting the
+        logits leaves the loss unchanged."""
         if self._on_any_rank(self._has_other_outputs) and self.loss({}, change=opposite) == student_loss:
             raise UnusableError("it does not depend on the logits that the model returns")
 
@@ -142,8 +145,8 @@ class Ensemble:
         self._num_positions = dict.fromkeys(self._num_positions, 0)
         self._num_calls = 0
         self._is_broken = False
-        # Compiled code around the student would not notice a mixture, or would keep it.
-        with compiler_stance("force_eager"), self._patches, self._watch or contextlib.nullcontext():
+        # Compiled code around the student would ignore the patched `forward`, or would keep using it afterwards.
+        with compiler_stance("force_eager"), self._patches, self._probe or contextlib.nullcontext():
             self._patch()
             loss = self._validate()
         if self._on_any_rank(self._has_mismatch):
@@ -154,25 +157,28 @@ class Ensemble:
         return self._ranks.min_max(int(holds))[1] > 0
 
     def _patch(self) -> None:
-        for path, module in _entrances(self._bank.student.module):
+        for path, module in _entry_points(self._bank.student.module):
             if "forward" in vars(module):
                 self._patches.callback(setattr, module, "forward", module.forward)
             else:
                 self._patches.callback(delattr, module, "forward")
-            answer = functools.partial(self._enter, path, module.forward)
-            module.forward = functools.update_wrapper(answer, module.forward)
+            patched = functools.partial(self._enter, path, module.forward)
+            module.forward = functools.update_wrapper(patched, module.forward)
 
     def _enter(self, path: str, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Within a call, the student is as ever: what it compiles stays fused, and what it replicates is its own."""
+        """Handle one call of the patched `forward`. The patches are removed during the call, so that the student's
+        compiled submodules and any replicas of it behave as usual."""
         self._patches.close()
         try:
             with compiler_stance("default"), preserving_graph_outputs(self._bank.device):
-                return self._answer(path, forward, args, kwargs)
+                return self._mixed_forward(path, forward, args, kwargs)
         finally:
             self._patch()
 
-    def _answer(self, path: str, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
-        # Teachers cannot go on from the student's cache of keys and values.
+    def _mixed_forward(
+        self, path: str, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]
+    ) -> Any:
+        # Teachers cannot continue from the student's KV cache.
         if any(not isinstance(kwargs.get(key), Tensor | bool | None) for key in CACHE_KEYS):
             return forward(*args, **kwargs)
 
@@ -180,15 +186,15 @@ class Ensemble:
             return function(*own_containers(args), **kwargs)
 
         self._num_calls += 1
-        # All ranks of a sharded model have to make the same passes, whatever each could keep.
+        # All ranks of a sharded model have to make the same forward passes, so its predictions are not cached.
         key = None if self._bank.student.is_sharded else _fingerprint((self._num_calls, args, kwargs))
         theirs = [(self._of_teacher(name, path, call, key), odds) for name, odds in self._odds.items()]
         output = self._of_student(lambda: call(forward), theirs, key)
         logits = self._logits_in(output)
         if logits is None:
             return output
-        if self._watch is not None:
-            self._watch.note_returned(logits)
+        if self._probe is not None:
+            self._probe.note_returned(logits)
         self._num_positions["returned"] += count_positions(self._outputs, logits)
         mixed = self._mix(self._outputs, logits, [(each.logits, odds) for each, odds in theirs])
         return pytree.tree_map(lambda leaf: mixed if leaf is logits else leaf, output)
@@ -203,7 +209,8 @@ class Ensemble:
             scored.append(logits)
             return logits
 
-        # A teacher may cache tensors, and those from inference mode could not be overwritten by its next version.
+        # Disable inference mode: a teacher may cache tensors, and its next checkpoint could not overwrite inference
+        # tensors.
         with torch.inference_mode(False), torch.no_grad(), self._before_loss(note):
             output = call(self._bank.teachers[name].module.get_submodule(path))
             logits = _own_copy(self._logits_in(output))
@@ -225,7 +232,7 @@ class Ensemble:
             self._num_positions["scored"] += count_positions(outputs, logits) if logits.ndim else 1
             return self._mix(outputs, logits, [(next(scored, None), odds) for scored, odds in waiting])
 
-        was_watched = self._is_watching
+        was_intercepted = self._intercepts_losses
         with self._before_loss(mix_scored):
             output = run()
         logits = self._logits_in(output)
@@ -233,22 +240,26 @@ class Ensemble:
             self._keep(None, key, output := pytree.tree_map(_own_copy, output))
             return output
         self._has_other_outputs = True
-        return self._of_student(run, theirs, key) if self._is_watching and not was_watched else output
+        return (
+            self._of_student(run, theirs, key) if self._intercepts_losses and not was_intercepted else output
+        )
 
     @property
-    def _is_watching(self) -> bool:
-        """To watch all operations takes time, and compiled code needs further graphs for it. So it is only done for a
-        model that returns more than logits, whose first call then shows whether it computes a loss."""
+    def _intercepts_losses(self) -> bool:
+        """Whether calls of loss functions are intercepted. A `TorchFunctionMode` is slow and causes recompilations, so it
+        is only used for a model that returns more than logits. The first such call shows whether the model computes a
+        loss."""
         return self._computes_loss or (self._has_other_outputs and not self._has_predictions)
 
     def _before_loss(self, change: Callable[[Tensor], Tensor]) -> contextlib.AbstractContextManager[Any]:
-        if self._is_watching:
+        if self._intercepts_losses:
             return _BeforeLoss(self._functions, change)
-        return contextlib.nullcontext() if self._watch is None else self._watch.paused()
+        return contextlib.nullcontext() if self._probe is None else self._probe.paused()
 
     def _mix(self, outputs: OutputSpec, own: Tensor, theirs: list[tuple[Any, float]]) -> Tensor:
         if any(logits is None or logits.shape != own.shape for logits, _ in theirs):
-            self._has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
+            # Raising here would leave the other ranks of a sharded model in the middle of a forward pass.
+            self._has_mismatch = True
             return own
         with self._mixing():
             mixed, is_broken = mix(outputs, own, theirs, temperature=self._temperature, change=self._change)
@@ -258,7 +269,8 @@ class Ensemble:
         return mixed
 
     def _logits_in(self, output: Any) -> Tensor | None:
-        """The entry `logits`, or else the first tensor that could be them."""
+        """Return the entry `logits` of the output, or else its first tensor with a suitable dtype and number of
+        classes."""
         if isinstance(output, Mapping):
             output = output.get("logits", output)
         axis = self._outputs.class_axis
@@ -278,7 +290,8 @@ class Ensemble:
 
 @torch.no_grad()
 def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: OutputSpec) -> bool:
-    """Whether the script's `forward` does more than to pick positions from what this teacher returns."""
+    """Whether the script's `forward` changes the values that this teacher returns, rather than only selecting
+    positions."""
     returned: list[Any] = []
     with bank.teachers[name].part.module.register_forward_hook(lambda _, __, output: returned.append(output)):
         logits = bank.runner.dry_run(inputs, name)
@@ -296,19 +309,20 @@ def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: OutputSp
             return False
         for axis in (axis for axis, length in enumerate(leaf.shape) if length >= width):
             gaps = (leaf.movedim(axis, -1)[..., : len(first)].float() - first).nan_to_num()
-            gaps = gaps - gaps[..., :1] if outputs.are_classes else gaps  # as by `log_softmax`
+            gaps = gaps - gaps[..., :1] if outputs.are_classes else gaps  # `log_softmax` only shifts them
             if (gaps.abs() < 1e-4).all(-1).any():
                 return False
     return True
 
 
 def _own_copy(logits: Tensor | None) -> Tensor | None:
-    """The next call of a module that is compiled with CUDA graphs overwrites the outputs of the last."""
+    """Clone the logits, because the next call of a module that is compiled with CUDA graphs overwrites its outputs."""
     return None if logits is None else with_metadata_of(logits, strip_metadata(logits).clone())
 
 
 def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:
-    """Models compute their loss from a copy of their logits in float32, which need not be kept. Others are cloned."""
+    """Return a view of `logits` if `scored` has the same values, and otherwise a clone of `scored`. Models often compute
+    their loss from a float32 copy of their logits, which need not be cached as well."""
     if type(logits) is Tensor and type(scored) is Tensor and logits.numel() == scored.numel():
         same = logits.reshape(scored.shape)
         if torch.equal(scored.to(same.dtype), same):
@@ -316,8 +330,9 @@ def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:
     return scored.clone()
 
 
-def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
-    """The model, and what it only wraps: a Lightning module may call `self.model` instead of itself."""
+def _entry_points(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yield the model and the modules that it merely wraps, with their paths. A Lightning module, for example, may call
+    `self.model` instead of itself."""
     path: list[str] = []
     while True:
         yield ".".join(path), model
@@ -329,7 +344,8 @@ def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 
 
 def _fingerprint(inputs: Any) -> Hashable:
-    """Equal for equal inputs; None if they hold objects that cannot be compared. This waits for the device."""
+    """Return a cache key for the inputs, or None if they hold objects that cannot be compared. This synchronises with the
+    device."""
     parts: list[Hashable] = []
     for leaf in map(strip_metadata, pytree.tree_leaves(inputs)):
         if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_complex():

@@ -29,12 +29,12 @@ LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
     "numbers": (functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
 }
 _SAME = 0.05
-"""Means over batches of unequal sizes may differ by this share."""
+"""The relative tolerance between two means of the same values, which may weight batches of unequal size differently."""
 
 
 class LabelLossProbe(overrides.TorchFunctionMode):
-    """The context manager for one call of the function, in which only the student predicts. If it `tempers`, it also
-    searches for the student's best temperature."""
+    """The context manager for one call of the validation function, in which only the student predicts. With `tempers`, it
+    also searches for the student's best temperature."""
 
     def __init__(self, outputs: OutputSpec, num_classes: int | None, *, tempers: bool) -> None:
         self._kind, self._num_classes = outputs.kind or "classes", num_classes
@@ -51,12 +51,13 @@ class LabelLossProbe(overrides.TorchFunctionMode):
         return result
 
     def paused(self) -> contextlib.AbstractContextManager[Any]:
-        """For a model that computes no loss: to watch it takes time, and compiled code needs further graphs for that."""
+        """Return a context that disables this mode, for the forward pass of a model that computes no loss. Intercepting
+        its operations would be slow, and would cause recompilations."""
         is_on_top = overrides._get_current_function_mode() is self  # type: ignore[no-untyped-call]
         return overrides._pop_mode_temporarily() if is_on_top else contextlib.nullcontext()
 
     def note_returned(self, predicted: Tensor) -> None:
-        """The model has returned this."""
+        """Record the predictions that the model has returned."""
         self._note_squares("returned", strip_metadata(predicted))
 
     def _note_squares(self, what: str, numbers: Tensor) -> None:
@@ -75,7 +76,7 @@ class LabelLossProbe(overrides.TorchFunctionMode):
             if not targets.is_floating_point():
                 is_ignored = targets == options.get("ignore_index", IGNORED_CLASS)
                 targets = targets.long().masked_fill(is_ignored, IGNORED_CLASS)
-        with contextlib.suppress(ValueError):  # as if the function had broadcast them
+        with contextlib.suppress(ValueError):  # for example, if the function relies on broadcasting
             self._loss.add(outputs, predicted, labels := outputs.labels(targets, predicted))
             if self._search is not None:
                 self._search.add(tempered_losses(outputs, predicted.detach(), labels))
@@ -83,20 +84,22 @@ class LabelLossProbe(overrides.TorchFunctionMode):
             self._has_unreduced |= options.get("reduction") == "none"
 
     def temperatures(self, ranks: Ranks) -> Sequence[float]:
-        """On every rank: those at which the student may validate better."""
-        if self._search is None or mean_of_ranks(ranks, self._has_unreduced):  # padding may have counted
+        """Return the candidate temperatures for calibrating the student. All ranks have to call this."""
+        # Unreduced losses may include padding that the function masks afterwards.
+        if self._search is None or mean_of_ranks(ranks, self._has_unreduced):
             return SOFT
         return self._search.candidates(ranks)
 
     def loss(self, ranks: Ranks, returned: float) -> float:
-        """On every rank, once the function has `returned` its figure. NaN unless the unit is certain."""
+        """Return the plain loss on the labels, or NaN if its unit may differ from that of the training loss. All ranks
+        have to call this, with the value that the function has `returned`."""
         loss = self._loss.mean(ranks)
         # The function may have masked or weighted the losses of single positions.
         if mean_of_ranks(ranks, self._has_unreduced) and not math.isclose(loss, returned, rel_tol=_SAME):
             return math.nan
         if self._kind != "numbers":
             return loss
-        # It may have brought standardised predictions back into the targets' unit.
+        # The function may have converted standardised predictions back to the unit of the targets.
         of_model, of_loss = (
             mean_of_ranks(ranks, sum(float(total) for total, _ in seen), sum(count for _, count in seen))
             for seen in self._squares.values()

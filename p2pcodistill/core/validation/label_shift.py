@@ -19,7 +19,7 @@ from p2pcodistill.core.losses.criterion import are_classes
 
 _MAX_RARITY = 10.0
 _BULK_BATCHES = 16
-"""So many are counted together, because counting each would slow down the steps of a small model."""
+"""The targets of this many batches are counted together, because counting each would slow down a small model's steps."""
 
 
 class LabelShift:
@@ -30,7 +30,7 @@ class LabelShift:
         self._uncounted: list[Tensor] = []
 
     def add(self, logits: Tensor, targets: Any) -> None:
-        """Count a batch, if it has one of more than two classes for each row."""
+        """Count the targets of a batch, if it has one class index for each example, and more than two classes."""
         if type(logits) is Tensor and logits.ndim == 2 and logits.shape[1] > 2 and _are_indices(targets):
             if self._counts_C.numel() != logits.shape[1]:
                 self.load(targets.new_zeros(logits.shape[1]))
@@ -41,7 +41,7 @@ class LabelShift:
             self._uncounted.append(targets.clone())
 
     def counts(self) -> Tensor:
-        """Of each class so far."""
+        """Return the number of training examples of each class so far."""
         if self._uncounted:
             targets_B = torch.cat(self._uncounted)
             is_given_B = are_classes(targets_B, self._counts_C).long()
@@ -49,11 +49,12 @@ class LabelShift:
         return self._counts_C
 
     def load(self, counts_C: Tensor) -> None:
-        """Count on from these."""
+        """Replace the counts with `counts_C`."""
         self._counts_C, self._uncounted = counts_C, []
 
     def correction(self, validation_targets: Iterable[Any]) -> Tensor | None:
-        """What to add to all logits; None unless the site's frequencies predict these targets worse than equal ones."""
+        """Return the logit adjustment, which is added to all logits. It is None unless the site's class frequencies fit
+        these validation targets worse than uniform frequencies do."""
         counts_C = self.counts().cpu() + 1.0
         shift_C = -(counts_C / counts_C.mean()).clamp_min(1 / _MAX_RARITY).log()
         classes = (each.cpu() for each in validation_targets if _are_indices(each))

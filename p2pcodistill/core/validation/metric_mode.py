@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from p2pcodistill.core.validation.validator import Validator
 
 SAME_FIGURE = 1e-4
-"""Two validations of one model on the same rows differ by less than this share."""
+"""The relative tolerance between two validations of the same model on the same examples."""
 _MARGIN = 0.1
-"""A share of the figure. A model that is closer to guessing is inconclusive."""
+"""The check is inconclusive if the metric with and without noise differs by less than this fraction."""
 _FIRST_CHECK_STEP = 10
-"""From then on, it is checked ever more rarely whether the function gives a loss."""
+"""The step of the first check of whether the function returns a loss. Later checks follow at growing intervals."""
 _SCORE_ADVICE = "a loss, such as 1 minus the score"
 
 
@@ -36,31 +36,33 @@ class MetricMode:
         self.is_loss: bool | None = is_certain or None
         self.is_certain = is_certain
         self.step = -1
-        """Of the last check."""
+        """The step of the last check."""
         self._curve: list[float] = []
         self._given: deque[float] = deque(maxlen=64)
 
     def check(self, own: float, guessed: float, step: int) -> None:
-        """The function has given the model `own`, and `guessed` while it guessed. NaN stands for a failure."""
+        """Update the mode from the function's result for the model (`own`), and its result with injected noise
+        (`guessed`). NaN stands for a failed call."""
         self.step = step
         self._curve.append(self.note(own))
         if guessed == own or math.isnan(guessed):
-            # It validates another model, or the noise did not get through.
+            # The function evaluates another model, or the noise had no effect.
             self.is_loss = falls(self._curve)
         elif not math.isfinite(own) or math.isclose(own, guessed, rel_tol=_MARGIN):
-            self.is_loss = self.is_loss or None  # an earlier score may have been chance
+            self.is_loss = self.is_loss or None  # an earlier detection of a score may have been chance
         elif own < guessed:
             self.is_loss, self.is_certain = True, guessed > MAX_SCORE
-        elif own <= MAX_SCORE:  # or else the model has diverged
+        elif own <= MAX_SCORE:  # a higher value means that the model has diverged
             self.is_loss = False
 
     def note_default_loss(self) -> None:
-        """The function's figure is the default loss, so the passes of further checks can be spared."""
+        """Record that the function's result equals the default loss. If it was detected as a loss, no further checks are
+        needed."""
         if self.is_loss:
             self.is_certain = True
 
     def note(self, figure: float) -> float:
-        """Remember that the function has given this `figure`, and return it."""
+        """Record a result of the function, and return it."""
         self._given.append(figure)
         return figure
 
@@ -70,126 +72,135 @@ class MetricMode:
 
 
 class MetricModes:
-    """The modes of all metrics at the site of the validator `judge`: those of its function, of `evaluate`, and of its
-    log."""
+    """The modes of a site's metrics: those of its validation function, of the final `evaluate`, and of its logged
+    `val_loss`."""
 
-    def __init__(self, judge: Validator) -> None:
-        self._judge = judge
+    def __init__(self, validator: Validator) -> None:
+        self._validator = validator
         self.of_function, self._evaluation = MetricMode(), MetricMode()
-        self._of_trainer: MetricMode | None = None  # of what a trainer logs and evaluates
+        self._of_trainer: MetricMode | None = None  # for the metric that a trainer logs and evaluates
         self._step, self._check_step = 0, _FIRST_CHECK_STEP
         self._first_step: int | None = None
         self.mixed_step = -1
-        """When mixtures were last asked for, other than on trial."""
-        self._has_told_score = False
+        """The last step at which mixtures were evaluated, not counting the dry run."""
+        self._has_warned_of_score = False
         self._logged: list[float] = []
         self._logs_plain_loss: bool | None = None
 
     def serve(self, *, is_loss: bool) -> None:
-        """A trainer validates and logs. `is_loss` is False if it does not know what."""
+        """Record that a trainer runs the validation and logs its result. `is_loss` is False if that may be a score."""
         self._of_trainer = MetricMode(is_certain=is_loss)
-        if not self._judge.is_scripts:
+        if not self._validator.is_scripts:
             self.of_function = self._of_trainer
 
     @property
     def _may_be_score(self) -> bool:
-        return self._judge.returns_metric and not self.of_function.is_certain
+        return self._validator.returns_metric and not self.of_function.is_certain
 
     def after_update(self, step: int, *, may_agree: bool) -> None:
-        """On every rank: check the function if that is due."""
+        """Check the function's mode if that is due. All ranks have to call this."""
         self._step, known = step, self.of_function
         if self._first_step is None:
             self._first_step = step
         if may_agree and step >= self._check_step and self._may_be_score:
             is_due = known.step < max(0, self.mixed_step) or (
-                known.is_loss is False and not self._has_told_score
+                known.is_loss is False and not self._has_warned_of_score
             )
-            if is_due or self._judge.time.allows("score"):
+            if is_due or self._validator.time.allows("score"):
                 self.check_function(is_last=False)
                 wait_steps = max(_FIRST_CHECK_STEP, step - self._first_step)
                 self._check_step = step + wait_steps * (3 if known.is_loss else 1)
 
     def confirm_function(self) -> None:
-        """On every rank, before the function chooses weights: check it again if the steps have doubled since. Noise can
-        beat the F1 of a model that has learnt little, which then passes for a loss."""
+        """Check the function's mode again if the steps have doubled since the last check. All ranks call this before the
+        function is used to select weights. Early in training, noise can raise a score such as F1, which is then mistaken
+        for a loss."""
         last = self.of_function.step
         if last < 0 or self._step >= last + max(last, _FIRST_CHECK_STEP):
             self.check_function(is_last=False)
 
     def check_function(self, *, is_last: bool = True) -> None:
-        """On every rank: detect whether the function gives a loss, and the same one twice. An early score may be
-        chance, so the node is notified when it is found again, or if this check `is_last`."""
+        """Detect whether the function returns a loss, and whether it is deterministic. An early detection of a score may
+        be chance, so the warning is only given at the second one, or if this check `is_last`. All ranks have to call
+        this."""
         if not self._may_be_score:
             return
-        with self._judge.asking(None if is_last else "score"):
-            guessed = self._while_guessing(self._judge.try_function)
-            if (own := self._judge.call_plainly()) is None or guessed is None:
+        with self._validator.asking(None if is_last else "score"):
+            guessed = self._measure_with_noise(self._validator.try_function)
+            if (own := self._validator.call_plainly()) is None or guessed is None:
                 return
             is_first = self.of_function.step < 0
             if (
                 is_first
                 and not is_last
-                and abs((again := self._judge.candidate_loss()) - own) > SAME_FIGURE * abs(own)
+                and abs((again := self._validator.candidate_loss()) - own) > SAME_FIGURE * abs(own)
             ):
-                self._judge.warn(
+                self._validator.warn(
                     f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are judged partly by chance: "
                     "let it read the same examples with the same masks or crops, like a loader without persistent_workers",
                     topic="repeat",
                 )
-        was_score = self._judge.has_score
+        was_score = self._validator.has_score
         self.of_function.check(own, guessed, self._step)
-        if self._judge.has_score and (was_score or is_last):
-            self._tell_score("validate" if self._judge.is_scripts else "the validation", own, guessed)
+        if self._validator.has_score and (was_score or is_last):
+            self._warn_of_score("validate" if self._validator.is_scripts else "the validation", own, guessed)
         elif was_score and self.of_function.is_loss:
-            self._judge.warn.withdraw("score")
+            self._validator.warn.withdraw("score")
 
     def checked(self, evaluate: Callable[[], float]) -> Callable[[], float] | None:
-        """On every rank: the `evaluate` that ends a training, or None if it gives a score."""
+        """Wrap the `evaluate` for the final model selection, or return None if it returns a score. All ranks have to call
+        this."""
         found = self._of_trainer or self._evaluation
-        measure = functools.partial(self._judge.try_evaluate, evaluate)
-        if self._of_trainer is None and found.step != self._step and not self._judge.bank.student.is_sharded:
-            with self._judge.asking(None):
-                guessed, own = self._while_guessing(measure), measure()
+        measure = functools.partial(self._validator.try_evaluate, evaluate)
+        if (
+            self._of_trainer is None
+            and found.step != self._step
+            and not self._validator.bank.student.is_sharded
+        ):
+            with self._validator.asking(None):
+                guessed, own = self._measure_with_noise(measure), measure()
             assert guessed is not None, "it always gives a number"
             found.check(own, guessed, self._step)
             if found.is_loss is False:
-                self._tell_score("evaluate", own, guessed)
+                self._warn_of_score("evaluate", own, guessed)
         return None if found.is_loss is False else lambda: _noted(found, evaluate())
 
-    def _while_guessing(self, measure: Callable[[], float | None]) -> float | None:
-        """The higher figure of two opposite guesses, as one may be unlucky on few rows. A sharded model does not guess: a
-        failure at one rank would end the job."""
-        if self._judge.bank.student.is_sharded:
+    def _measure_with_noise(self, measure: Callable[[], float | None]) -> float | None:
+        """Call `measure` with injected noise of both signs, and return the higher result, since one sign may be
+        unrepresentative on few examples. This returns NaN for a sharded model, where a failure on one rank would end the
+        job."""
+        if self._validator.bank.student.is_sharded:
             return math.nan
-        with injecting_noise(self._judge.bank.student.module, 1, self._judge.check_precision):
+        with injecting_noise(self._validator.bank.student.module, 1, self._validator.check_precision):
             first = measure()
         if first is None or not first <= MAX_SCORE:
             return first
-        with injecting_noise(self._judge.bank.student.module, -1, self._judge.check_precision):
+        with injecting_noise(self._validator.bank.student.module, -1, self._validator.check_precision):
             return max(first, measure() or first)
 
-    def _tell_score(self, name: str, own: float, guessed: float) -> None:
-        self._has_told_score = True
+    def _warn_of_score(self, name: str, own: float, guessed: float) -> None:
+        self._has_warned_of_score = True
         found = f"gives the model {own:.3g}, and random predictions {guessed:.3g}"
         found = found if guessed < own else f"has risen to {own:.3g} in training"
-        self._judge.warn(
+        self._validator.warn(
             f"{name} {found}, so higher is better, and it decides nothing: let it give {_SCORE_ADVICE}",
             topic="score",
         )
 
     def note_logged(self, figure: float, step: int) -> bool:
-        """On any rank: the script has logged this `val_loss`. Returns whether it may count as a loss."""
+        """Record a `val_loss` that the script has logged, and return whether it can be treated as a loss. A single rank
+        may call this."""
         if math.isfinite(figure):  # `falls` only needs the ends and the extremes
             first, *later = *self._logged, figure
             self._logged = [first, *([min(later), max(later), figure] if len(later) > 1 else later)]
-        if (is_same := self._judge.compare_with_cached(figure, step)[1]) is not None:
+        if (is_same := self._validator.compare_with_cached(figure, step)[1]) is not None:
             self._logs_plain_loss = is_same and self._logs_plain_loss is not False
         if (is_loss := self.is_loss(figure)) is not None:
             return is_loss
         if falls(self._logged) is not False:
-            return not (self._judge.has_score and falls(self._logged) is None)
-        if len(self._logged) > 2 and not self._judge.returns_metric:
-            self._judge.warn(
+            return not (self._validator.has_score and falls(self._logged) is None)
+        if len(self._logged) > 2 and not self._validator.returns_metric:
+            self._validator.warn(
                 f"the logged val_loss has risen from {self._logged[0]:.3g} to {figure:.3g}, so it decides nothing: if "
                 f"higher is better, log {_SCORE_ADVICE}; if the model overfits, also log it before the first step",
                 topic="logged score",
@@ -197,7 +208,8 @@ class MetricModes:
         return False
 
     def is_loss(self, figure: float) -> bool | None:
-        """Whether this figure of the site's log is known to be a loss, or to be a score."""
+        """Return True if this logged value is known to be a loss, False if it is known to be a score, and otherwise
+        None."""
         for each in (self.of_function, self._evaluation):
             if each.has_given(figure):
                 return each.is_loss
@@ -205,7 +217,8 @@ class MetricModes:
 
 
 def _noted(direction: MetricMode, figure: Any) -> Any:
-    """Ranks other than 0 may return anything."""
+    """Record `figure` if it is a float or a tensor, and return it. On ranks other than 0, `evaluate` may return
+    anything."""
     if isinstance(figure, float | Tensor):
         direction.note(float(figure.detach() if isinstance(figure, Tensor) else figure))
     return figure

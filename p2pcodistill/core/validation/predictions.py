@@ -24,23 +24,24 @@ from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.validation.temperature import TEMPERATURES, TemperatureSearch, tempered_losses
 
 ROUNDING = 1e-3
-"""Losses that differ by a larger share are of different kinds. Class weights may change a loss by very little."""
+"""Two losses count as the same if their relative difference is below this. It is small, because class weights may change
+a loss by very little."""
 
 
 def count_positions(outputs: OutputSpec, logits: Tensor) -> int:
-    """The rows of a batch, or their tokens or pixels."""
+    """Return the number of predictions in a batch: its examples, or their tokens or pixels."""
     return max(len(logits), outputs.positions(logits).numel())
 
 
 def mean_of_ranks(ranks: Ranks, total: float, count: float = 1) -> float:
-    """The sum of all ranks' totals over that of their counts; NaN if these are 0."""
+    """Return the sum of `total` over the ranks, divided by the sum of `count`. It is NaN if both sums are 0."""
     sums = torch.tensor([total, count], dtype=torch.float64, device="cpu")
     ranks.all_reduce(sums)
     return float(sums[0] / sums[1])
 
 
 class LabelLoss:
-    """The default loss of some batches, each of which is given by its `sums`."""
+    """Accumulates the default loss over batches. Each batch is stored as the result of `sums`."""
 
     def __init__(self, batches: Iterable[Tensor] = ()) -> None:
         self._batches = [*batches]
@@ -48,8 +49,8 @@ class LabelLoss:
     @staticmethod
     @torch.no_grad()
     def sums(outputs: OutputSpec, logits: Tensor, labels: Tensor) -> Tensor:
-        """The sum of a batch's losses and their number, without waiting for the device. What mixed or smoothed classes add
-        to the loss of any model is left out."""
+        """Return the sum of a batch's losses and their number, without synchronising with the device. The entropy of soft
+        labels, as from mixup or label smoothing, is subtracted."""
         count = outputs.count(logits, labels) if outputs.are_classes else (~labels.isnan()).sum().float()
         total = outputs.label_loss(logits, labels) * count
         if outputs.are_classes and labels.is_floating_point():
@@ -61,13 +62,15 @@ class LabelLoss:
         self._batches.append(self.sums(outputs, logits, labels))
 
     def mean(self, ranks: Ranks) -> float:
-        """On every rank: that of all batches with a finite loss; NaN without any."""
+        """Return the mean loss over the batches with a finite loss on all ranks, or NaN if there are none. All ranks have
+        to call this."""
         finite = [each for each in map(Tensor.tolist, self._batches) if math.isfinite(each[0])]
         return mean_of_ranks(ranks, sum(total for total, _ in finite), sum(count for _, count in finite))
 
 
 class _Predicted(NamedTuple):
-    """One batch. `loss_of` takes the student's tensor, those of some teachers with their odds, and a temperature."""
+    """The cached predictions on one batch. `loss_of` takes the student's tensor, pairs of a teacher's tensor and its
+    odds, and a temperature."""
 
     own: Tensor
     theirs: dict[str, Tensor]
@@ -91,19 +94,19 @@ class CachedPredictions:
         self._label_loss = LabelLoss()
         self._search = TemperatureSearch()
         self.shift_C = shift_C
-        """What the log loss adds to the logits: see `label_shift`."""
+        """The logit adjustment that is added before the cross-entropy is computed. See `label_shift`."""
 
     @property
     def num_positions(self) -> int:
-        """Of the batches that are kept."""
+        """The number of positions in the cached batches."""
         return sum(each.num_positions for each in self._batches)
 
     @torch.no_grad()
     def add(self, batch: Batch, predicted: Mapping[str, Tensor], *, tempers: bool = True) -> None:
-        """Add a batch whose mask has the axes of its logits. Only a criterion makes this wait for the device. Unless it
-        `tempers` the student beside its teachers, `loss` can only be had at a temperature of 1.
+        """Add a batch whose mask has the axes of its logits. This only synchronises with the device if there is a custom
+        criterion. Without `tempers`, or without teachers, `loss` only supports a temperature of 1.
 
-        Raises ValueError, or what the criterion raises."""
+        Raises ValueError for unsuitable logits or targets. Errors of the criterion propagate."""
         outputs, own = self._outputs, batch.logits.detach()
         theirs = {name: gather_like(each, own) for name, each in predicted.items()}
         if any(each.shape != own.shape for each in theirs.values()):
@@ -117,18 +120,18 @@ class CachedPredictions:
         labels = self._labels(batch)
         if labels is not None:
             self._label_loss.add(outputs, own, labels)
-        goes_by_default = self._goes_by_default(batch, labels)
-        is_log_loss = goes_by_default and outputs.are_classes
+        is_default_loss = self._is_default_loss(batch, labels)
+        is_log_loss = is_default_loss and outputs.are_classes
         shift_C = self.shift_C if is_log_loss else None
         shift_C = shift_C.to(own.device) if shift_C is not None and own.shape[1:] == shift_C.shape else None
         tempered_PT = None
         if tempers and theirs and labels is not None and outputs.kind != "numbers":
             tempered_PT = _tempered_losses(outputs, own, labels, shift_C)
             self._search.add(tempered_PT)
-        labels = labels if goes_by_default else None
+        labels = labels if is_default_loss else None
 
         def keep(logits: Tensor) -> Tensor:
-            if is_log_loss:  # a large vocabulary would leave no room for whole logits
+            if is_log_loss:  # cache only the losses, since the logits of a large vocabulary would not fit
                 logits = logits if shift_C is None else materialize(logits) + shift_C
                 return label_losses(outputs.classes_last(logits), labels)[:, None]
             logits = materialize(logits)
@@ -156,11 +159,11 @@ class CachedPredictions:
         self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, [], 1.0), count, num_positions))
 
     def thin_out(self) -> None:
-        """Forget every other batch."""
+        """Drop every second batch."""
         del self._batches[1::2]
 
     def _labels(self, batch: Batch) -> Any:
-        """Those for the default loss; None if only the criterion can take the targets."""
+        """Return the labels for the default loss, or None if only the custom criterion accepts these targets."""
         try:
             return self._outputs.labels(batch.targets, batch.logits, batch.mask).to(batch.logits.device)
         except ValueError:
@@ -168,22 +171,24 @@ class CachedPredictions:
                 raise
             return None
 
-    def _goes_by_default(self, batch: Batch, labels: Tensor | None) -> bool:
-        """Whether the criterion, if any, is the default loss."""
+    def _is_default_loss(self, batch: Batch, labels: Tensor | None) -> bool:
+        """Whether the default loss can be used for this batch: there is no custom criterion, or it gives the same
+        value."""
         if self._criterion is None or labels is None:
             return labels is not None
         own = float(self._criterion(batch.logits, batch.targets))
         default = float(self._outputs.label_loss(batch.logits, labels))
         return math.isclose(own, default, rel_tol=max(ROUNDING, 2 * torch.finfo(batch.logits.dtype).eps))
 
-    # --- on all ranks together; these wait for the device ----------------------------------------------------------------
+    # --- collective methods, which synchronise with the device ----------------------------------------------------------
 
     @functools.cached_property
     def _labelled(self) -> list[_Predicted]:
         return [each for each in self._batches if each.student_loss.isfinite()]
 
     def is_repeatable(self) -> bool:
-        """Whether the criterion still gives the batches their losses. It may read variables of the loop, such as a mask."""
+        """Whether the criterion still returns the same losses for the cached batches. It may not if it reads variables of
+        the loop, such as a mask."""
         try:
             is_same = all(
                 math.isclose(each.loss_of(each.own, [], 1.0), each.student_loss, rel_tol=0.02)
@@ -194,19 +199,21 @@ class CachedPredictions:
         return mean_of_ranks(self._ranks, is_same) == 1
 
     def label_loss(self) -> float:
-        """The student's default loss, whatever the criterion and the `shift_C`; NaN if the targets do not allow it."""
+        """Return the student's default loss, ignoring the criterion and `shift_C`. It is NaN if the targets do not suit
+        that loss."""
         return self._label_loss.mean(self._ranks)
 
     def has_default_loss(self) -> bool:
-        """Whether the criterion, if any, has given the same values."""
+        """Whether the default loss was used for all batches on all ranks."""
         return mean_of_ranks(self._ranks, self._uses_criterion) == 0
 
     def entropy(self) -> float:
-        """What mixed or smoothed targets add to the loss of any model."""
+        """Return the mean entropy of soft targets, as from mixup or label smoothing, which is part of any model's
+        loss."""
         return mean_of_ranks(self._ranks, float(sum(self._entropies)), len(self._batches))
 
     def temperatures(self) -> Sequence[float]:
-        """Those at which the student may validate better."""
+        """Return the candidate temperatures for calibrating the student."""
         return self._search.candidates(self._ranks)
 
     def loss(self, odds: Mapping[str, float], temperature: float = 1.0) -> float:
@@ -223,7 +230,8 @@ class CachedPredictions:
 
 
 def _tempered_losses(outputs: OutputSpec, logits: Tensor, labels: Tensor, shift_C: Tensor | None) -> Tensor:
-    """The shift is one of calibrated logits, so it is not tempered."""
+    """Return the losses at all `TEMPERATURES`. The logit adjustment applies to calibrated logits, so it is added after
+    the division by the temperature."""
     if shift_C is None:
         return tempered_losses(outputs, logits, labels)
     logits = materialize(logits).float()
@@ -233,7 +241,8 @@ def _tempered_losses(outputs: OutputSpec, logits: Tensor, labels: Tensor, shift_
 def _log_loss(
     is_given_P: Tensor, own_PT: Tensor, theirs: list[tuple[Tensor, float]], temperature: float
 ) -> Tensor:
-    """That of a mixture follows from each model's own on each label. A soft label counts as one observation."""
+    """Compute a mixture's cross-entropy from each model's cross-entropy at each position. A soft label is treated as one
+    observation."""
     total = 1 + sum(odds for _, odds in theirs)
     models = (own_PT[:, TEMPERATURES.index(temperature)], 1.0), *((each[:, 0], odds) for each, odds in theirs)
     terms = (math.log(odds / total) - losses_P for losses_P, odds in models)
@@ -252,7 +261,8 @@ def _loss(
 ) -> Tensor:
     theirs = [(each.to(device), odds) for each, odds in theirs]
     mixed, is_broken = mix(outputs, own.to(device), theirs, temperature=temperature)
-    # Such logits come from the script's autocast, without which a criterion's weights in float32 would not fit them.
+    # Half-precision logits come from the script's autocast. Without autocast, they would not match a criterion's float32
+    # class weights.
     is_half = mixed.dtype in (torch.float16, torch.bfloat16)
     with torch.autocast(device.type, mixed.dtype if is_half else None, enabled=is_half):
         loss: Tensor = criterion(mixed, targets)

@@ -13,14 +13,14 @@ from p2pcodistill.core.models.subclasses import strip_metadata
 
 _NUM_MARKED = 64
 _WINDOW_TOKENS = 16
-"""Text is known by runs of so many tokens, because it may be cut at other places when it comes back."""
+"""Text is hashed in windows of this many tokens, because it may be split at other positions in the next epoch."""
 _MIXER = 0x5851F42D4C957F2D
 _BULK_NUMBERS = 1 << 13
 """Small batches are counted together, because counting each would slow down the steps of a small model."""
 
 
 def tensors_in(inputs: Any) -> list[Tensor]:
-    """The tensors among a batch's inputs that have rows."""
+    """Return the non-empty tensors among a batch's inputs that have at least one axis."""
     return [strip_metadata(tensor) for tensor in all_tensors(inputs) if tensor.ndim and tensor.numel()]
 
 
@@ -35,7 +35,7 @@ class RepeatDetector:
         self._counts = self._marks.clone()
         self._uncounted: list[Tensor] = []
         self.told_passes: float | None = None
-        """The completed passes over the data, if the training loop knows them. All ranks know them, or none."""
+        """The number of completed epochs, if the training loop reports it. It is set on all ranks, or on none."""
 
     def add(self, inputs: Any) -> None:
         """Count a training batch."""
@@ -61,7 +61,8 @@ class RepeatDetector:
             self._counts = torch.cat([self._counts, torch.zeros_like(new)])
 
     def share_marks(self) -> None:
-        """On every rank, from early on: agree on the marks, since an example may come back to any rank. Each gives some."""
+        """Agree among the ranks on the tracked fingerprints (*marks*), since an example may recur on any rank. Each rank
+        contributes some. All ranks have to call this, from early in training on."""
         ranks = self._ranks
         if ranks.world_size == 1 or self._num_shared == _NUM_MARKED:
             return
@@ -84,19 +85,19 @@ class RepeatDetector:
         self.share_marks()
         if not self._ranks.min_max(len(self._marks))[0]:
             return False
-        # Each rank keeps what all have seen, because any rank's state may be the one that is saved.
+        # Each rank stores the counts of all ranks, because the state of any one rank may be the one that is saved.
         counts = self._counts.cpu().clamp_max(1)
         self._ranks.all_reduce(counts)
         self._counts = counts.to(self._counts.device)  # now, so that no later step waits for the copy
         return int(counts.count_nonzero()) < 0.6 * len(self._marks)
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the state as plain data."""
         self._count()
         return {"marks": self._marks.tolist(), "counts": self._counts.tolist()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from `state`."""
+        """Restore the state that `state_dict` returned."""
         self._uncounted = []
         self._num_shared = 0
         self._marks = torch.tensor(state["marks"], dtype=torch.int64, device="cpu")
@@ -104,8 +105,8 @@ class RepeatDetector:
 
 
 def _rows_of(inputs: Any) -> Tensor | None:
-    """A copy of the largest inputs. None unless these hold tokens or the columns of a table: pictures and the like are
-    usually augmented, so that they come back unrecognised."""
+    """Return a copy of the largest input tensor if it is a matrix of tokens or tabular features, and otherwise None.
+    Images and similar inputs are usually augmented, so their repeats would not be recognised."""
     tensors = [each for each in tensors_in(inputs) if type(each) is Tensor and each.layout == torch.strided]
     largest = max(tensors, key=torch.numel, default=None)
     if largest is None or largest.ndim != 2 or largest.is_complex():
@@ -122,7 +123,7 @@ def _are_alike(first: Tensor, second: Tensor) -> bool:
 
 
 def _fingerprints(rows_BN: Tensor) -> Tensor:
-    """Hashes for each row: one of a table's columns, and one for each run of tokens."""
+    """Hash each row: once for floating-point features, and once for each window of tokens."""
     if rows_BN.is_floating_point():
         windows = rows_BN.view(torch.int32).long()[:, None]
     else:

@@ -34,8 +34,9 @@ class ReplayResult(enum.IntEnum):
 
 
 class ReplayCheck:
-    """Runs the check. Call both methods without gradients; they raise what `forward` raises. A check `needs_copy` of the
-    weights if the last one was inconclusive, as when a loop validates other weights than it trains."""
+    """Runs the check. Call `note` and `compare` without gradients. Errors of `forward` propagate. `needs_copy` allocates
+    the teacher's weights. Set it if the last check was inconclusive, as when a loop validates other weights than it
+    trains."""
 
     def __init__(self, bank: TeacherBank, *, needs_copy: bool = False) -> None:
         self._bank = bank
@@ -43,21 +44,22 @@ class ReplayCheck:
         if needs_copy:
             bank.borrow(self._name)
         self.needs_student = not bank.teachers[self._name].is_allocated
-        """Whether it runs on the student's weights."""
+        """Whether the teacher runs on the student's weights, because its own are not allocated."""
         self._weights = self._identify_weights()
         self.seen: MutableMapping[CachedBatch, tuple[Tensor, Callable[[], None]]] = WeakKeyDictionary()
 
     def note(self, batch: CachedBatch) -> None:
-        """The loop is at this batch."""
+        """Run the teacher on the loop's current batch, and store a sample of its logits."""
         with same_random_numbers(self._bank.device) as rewind:
             self.seen[batch] = self._some_logits(batch, follows=not self.seen), rewind
 
     def compare(self) -> ReplayResult:
-        """Run the batches that are still kept. A last layer of zeros is inconclusive."""
+        """Run the teacher again on the batches that are still cached, and compare the logits. The result is `UNKNOWN` if
+        the weights have changed, or if all logits are 0, as with a zero-initialised last layer."""
         seen = [*self.seen.items()]
         if self._identify_weights() != self._weights:
             return ReplayResult.UNKNOWN
-        differs = tells = False
+        differs = is_conclusive = False
         for batch, (before, rewind) in seen:
             with same_random_numbers(self._bank.device):
                 rewind()
@@ -65,11 +67,11 @@ class ReplayCheck:
             share = max(ROUNDING, 2 * torch.finfo(before.dtype).eps)
             noise = share * float(before.abs().median().clamp_max(1))
             differs |= now.shape != before.shape or not torch.allclose(now, before, share, noise)
-            tells |= bool(before.any())
-        return ReplayResult.OTHER if differs else ReplayResult.SAME if tells else ReplayResult.UNKNOWN
+            is_conclusive |= bool(before.any())
+        return ReplayResult.OTHER if differs else ReplayResult.SAME if is_conclusive else ReplayResult.UNKNOWN
 
     def close(self) -> None:
-        """Nothing more is compared."""
+        """End the check, and free the memory that it used."""
         self.seen.clear()
         self._bank.give_back(self._name)
 
@@ -83,7 +85,7 @@ class ReplayCheck:
         return torch.stack([each.to(samples[0].device) for each in samples]).tolist() if samples else []
 
     def _some_logits(self, batch: CachedBatch, *, follows: bool) -> Tensor:
-        # Compiled code could overwrite the logits that the script has just shown, and rounds otherwise.
+        # Run eagerly: compiled code could overwrite the logits that the script has just passed, and rounds differently.
         with batch.opened() as (inputs, _, _):
             logits = eagerly(lambda: self._bank.runner.dry_run(inputs, self._name, follows=follows))
         return sample_of(full_tensor(all_tensors(graph_output(logits))[0])).nan_to_num(0, 0, 0)

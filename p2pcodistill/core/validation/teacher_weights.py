@@ -10,21 +10,23 @@ from collections.abc import Collection, Iterable, Mapping
 from p2pcodistill.core.losses.mixture import MixtureLoss
 
 MAX_WEIGHT = 2.0
-"""Of all teachers together. With SGD, the distillation loss acts like a higher learning rate."""
+"""The upper bound on the sum of all teachers' weights. With SGD, the distillation loss acts like a higher learning
+rate."""
 MAX_AVERAGING_WEIGHT = 0.3
-"""Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly distinguish them."""
+"""The bound for teachers that the site also averages with. They resemble the student, so the validation loss hardly
+distinguishes them from it."""
 MAX_UNDERCONFIDENT_WEIGHT = 0.25
-"""For a student whose logits validate better if they are sharper. It still needs its steps for the labels, and soft targets
-slow it down, even those of a far better teacher. Losses that always reward sharper logits, such as a soft Dice loss, would
-also give the slightest lead the highest weight."""
+"""The bound for an underconfident student, whose validation loss falls if its logits are sharpened. It still has to learn
+from the labels, and soft targets slow that down, even those of a far better teacher. Also, with losses that always reward
+sharper logits, such as a soft Dice loss, a marginally better teacher would otherwise get the highest weight."""
 MAX_UNCERTAIN_WEIGHT, MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS = 0.25, 0.5
-"""From a fit on at most `_FEW_POSITIONS`, where chance often decides which model is ahead. A regression target carries
-more information about a model than a class label."""
+"""The bounds for a fit on at most `_FEW_POSITIONS`, where noise often decides which model is better. A regression target
+carries more information about a model than a class label."""
 _FEW_POSITIONS, _ENOUGH_POSITIONS = 48, 128
 ODDS = (0.25, 1.0, 2.0)
-"""What is tried for each teacher, besides 0."""
+"""The candidate odds for each teacher, besides 0."""
 _TIE = 1e-5
-"""Losses that only differ by rounding go to the lower weight."""
+"""A small penalty on the weights, so that the lower weight wins if two losses only differ by rounding."""
 _UNKNOWN_GAP = 1e3
 
 
@@ -36,8 +38,8 @@ def select_teacher_weights(
 ) -> dict[str, float]:
     """Forward selection: teachers join the mixture from the best to the worst, each with the best of the `ODDS`.
 
-    The `groups` teach in turn, and a teacher is weighed in the first that it is part of. Its weight is NaN if it makes
-    the loss NaN."""
+    The `groups` are the tables of the topology's schedule. A teacher gets its weight from the first group that contains
+    it. That weight is NaN if the teacher makes the loss NaN."""
     measured = functools.cache(lambda pairs: loss_of(dict(pairs)))
 
     def score(odds: Mapping[str, float]) -> float:
@@ -60,7 +62,7 @@ def select_teacher_weights(
 
 
 def max_weight_for(num_positions: float, *, are_numbers: bool) -> float:
-    """What a fit on so many rows, tokens or pixels may give."""
+    """Return the upper bound on the total weight for a fit on this many examples, tokens or pixels."""
     certainty = min(1.0, max(0.0, (num_positions - _FEW_POSITIONS) / (_ENOUGH_POSITIONS - _FEW_POSITIONS)))
     least = MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS if are_numbers else MAX_UNCERTAIN_WEIGHT
     return least + certainty * (MAX_WEIGHT - least)
@@ -69,8 +71,9 @@ def max_weight_for(num_positions: float, *, are_numbers: bool) -> float:
 def with_generalisation_gap(
     loss_of: MixtureLoss, training_loss: float, held_out_loss: float | None
 ) -> MixtureLoss:
-    """For batches that the student may know by heart: its share of a mixture is charged what it does worse on others.
-    If that is unknown, it is so much that only the teachers compete."""
+    """Correct `loss_of` for batches that the student may have memorised: add its generalisation gap, multiplied by its
+    coefficient in the mixture. If the gap is unknown, a very large one is assumed, so that the loss only ranks the
+    teachers."""
     gap = (
         _UNKNOWN_GAP * (1 + abs(training_loss))
         if held_out_loss is None

@@ -21,7 +21,8 @@ from p2pcodistill.core.losses.outputs import OutputSpec
 SHARP = 0.8
 """A student that validates better at this temperature is underconfident."""
 SOFT = tuple(1.5**power for power in range(1, 8))
-"""Between two of these, too little is left to gain for a teacher that only softens."""
+"""The candidate temperatures. They are close enough that a teacher gains little from merely softening the student
+further."""
 TEMPERATURES = (1.0, SHARP, *SOFT)
 _ROUNDING = 1e-5
 
@@ -29,8 +30,8 @@ _ROUNDING = 1e-5
 def best_temperature(
     loss_at: Callable[[float], float], candidates: Sequence[float], own_loss: float
 ) -> tuple[float, float]:
-    """The last of the rising `candidates` up to which the student's loss falls from its `own_loss`, or else 1; and the
-    loss there."""
+    """Try the ascending `candidates` until the student's loss stops falling, starting from its `own_loss` at temperature
+    1. Returns the best temperature and its loss."""
     best, lowest = 1.0, own_loss
     for temperature in candidates:
         if not (loss := loss_at(temperature)) < lowest - _ROUNDING * abs(lowest):
@@ -54,13 +55,14 @@ class TemperatureSearch:
         self._sums_T: Tensor | None = None
 
     def add(self, losses_PT: Tensor) -> None:
-        """Count a batch's `tempered_losses`, if they are finite. This does not wait for the device."""
+        """Add a batch's `tempered_losses`, if they are finite. This does not synchronise with the device."""
         sums_T = losses_PT.sum(0)
         sums_T = sums_T.where(sums_T.isfinite().all(), 0.0)
         self._sums_T = sums_T if self._sums_T is None else self._sums_T + sums_T.to(self._sums_T.device)
 
     def candidates(self, ranks: Ranks) -> Sequence[float]:
-        """On every rank: those for `best_temperature`. If no rank has seen labels, all have to be tried."""
+        """Return the candidates for `best_temperature`: the best temperature above 1, if any, or all of `SOFT` if no rank
+        has seen labels. All ranks have to call this."""
         sums = [0.0] * len(TEMPERATURES) if self._sums_T is None else self._sums_T.tolist()
         sums_T = torch.tensor(sums, dtype=torch.float64, device="cpu")
         ranks.all_reduce(sums_T)

@@ -23,27 +23,30 @@ from p2pcodistill.core.models.stopwatch import Stopwatch
 Purpose: TypeAlias = Literal["fit", "stall", "mean", "curve", "score"]
 
 TIME_SHARE = 0.03
-"""Of the training time."""
+"""The budget, as a fraction of the training time."""
 EXTRA_PASSES = 15
-"""Over the validation, in a whole run, or else the first fit would decide a short one."""
+"""The number of validation passes that fits may use beyond the budget, in a whole run. Without them, a short run would
+only have its first fit."""
 _OF_FITS: tuple[Purpose, ...] = ("fit", "stall")
-"""The second looks whether the student overfits, for which its teachers wait."""
+"""The purposes that may use the extra passes. "stall" validates the student alone, to detect whether it overfits."""
 _MINOR: tuple[Purpose, ...] = ("curve", "score")
 _MINOR_SHARE = 1 / 3
-"""Of the budget, at a site that `is_learning`. These purposes are cheap, so they would otherwise leave nothing."""
+"""The fraction of the budget that the `_MINOR` purposes may use at a site that `is_learning` from teachers. They are
+cheap, so they would otherwise use up the credit before it covers anything else."""
 _PASSES_OF_UPDATE = 3
-"""A backward pass costs two forward passes."""
+"""The cost of an update in forward passes, given that a backward pass costs two."""
 
 
 @dataclass(slots=True)
 class _Account:
-    """The same on every rank. Amounts are in updates."""
+    """The remaining budget, in units of the cost of one update, and the remaining extra passes. It is the same on every
+    rank."""
 
     credit: float = 0.0
     minor_credit: float = 0.0
     extra_passes: float = EXTRA_PASSES
     last_costs: dict[str, tuple[float, float]] = field(default_factory=dict)
-    """Of each purpose, with that of one pass at that time."""
+    """For each purpose, its last cost and the cost of one validation pass at that time."""
 
 
 class TimeBudget:
@@ -56,11 +59,13 @@ class TimeBudget:
         self._num_updates = 0  # in this launch
         self._update_size = self._coming_size = 0
         self._pass_s, self._mixing_s = math.inf, 0.0
-        self._of_batches = self._of_pass = 0.0  # what these have cost in the present `spending`
-        self._unsettled: list[tuple[Purpose, float, float]] = []  # with this rank's cost, and that of a pass
+        # The cost of all passes, and of one pass, over cached batches in the current `spending`.
+        self._of_batches = self._of_pass = 0.0
+        # Costs that have not been charged yet: the purpose, its cost on this rank, and the cost of one pass.
+        self._unsettled: list[tuple[Purpose, float, float]] = []
 
     def note_batch(self, size: int) -> None:
-        """A training batch has outputs of this `size`."""
+        """Record the number of elements in the outputs of a training batch."""
         self._coming_size += size
 
     def note_update(self) -> None:
@@ -71,8 +76,8 @@ class TimeBudget:
         self._account.minor_credit += TIME_SHARE * self._minor_share
 
     def allows(self, purpose: Purpose, *, times: int = 1, extra_share: float = 0.0) -> bool:
-        """Whether `purpose` could be paid for so many `times`. Its first time, which shows the cost, is always allowed.
-        All fits up to this one may take an `extra_share` of their passes."""
+        """Whether the credit covers `times` runs of `purpose`. The first run is always allowed, since it measures the
+        cost. `extra_share` is the fraction of `EXTRA_PASSES` that all fits up to this one may use."""
         account = self._settled()
         if purpose not in account.last_costs:
             return True
@@ -82,13 +87,14 @@ class TimeBudget:
         return times * cost <= max(0.0, credit) + num_passes * pass_cost
 
     def covers(self, purpose: Purpose, times: int) -> bool:
-        """Whether the whole budget of this launch would pay for `purpose` so many `times`, if nothing else used it."""
+        """Whether the whole budget of this launch so far would cover `times` runs of `purpose`, if nothing else used
+        it."""
         cost, _ = self._settled().last_costs[purpose]
         return times * cost <= TIME_SHARE * self._num_updates
 
     @contextlib.contextmanager
     def spending(self, purpose: Purpose | None) -> Iterator[None]:
-        """The time in this context is that of the validation. The `purpose`, if any, pays for it."""
+        """A context whose time counts as validation time, and is charged to `purpose` unless that is None."""
         before_s = self._stopwatch.seconds("validation")
         self._of_batches, self._mixing_s, self._pass_s = 0.0, 0.0, math.inf
         with self._stopwatch.doing("validation", waits_for_device=True):
@@ -102,26 +108,28 @@ class TimeBudget:
 
     @contextlib.contextmanager
     def mixing(self) -> Iterator[None]:
-        """Within `spending`: predictions are mixed, which is no pass over the validation, and is not paid for. Only beside
-        a tiny model on a CPU does it take as long, and would then leave a run a single fit."""
+        """A context within `spending` for mixing predictions, whose time is not charged. It is only significant for a
+        tiny model on a CPU, where charging it would leave the budget for just one fit in a run."""
         before_s = self._stopwatch.seconds("validation")
         yield
         self._mixing_s += self._stopwatch.seconds("validation") - before_s
 
     @contextlib.contextmanager
     def one_pass(self) -> Iterator[None]:
-        """Within `spending`: the site's function runs the student alone."""
+        """A context within `spending` that times one call of the validation function on the student alone."""
         before_s = self._stopwatch.seconds("validation")
         yield
         self._pass_s = self._stopwatch.seconds("validation") - before_s
 
     def note_batches(self, size: int, num_models: int) -> None:
-        """Within `spending`, if there is no function: so many models have run on batches with outputs of this `size`."""
+        """Record that `num_models` have run on cached batches whose outputs have `size` elements. Call this within
+        `spending`, if there is no validation function."""
         self._of_pass = size / max(1, self._update_size) / _PASSES_OF_UPDATE
         self._of_batches += num_models * self._of_pass
 
     def _settled(self) -> _Account:
-        """The ranks only meet if something has been spent."""
+        """Charge the pending costs as rank 0 measured them, and return the account. The ranks only communicate if there
+        are any."""
         if self._unsettled:
             for each in self._ranks.broadcast_object(self._unsettled):
                 self._charge(self._account, *each)
@@ -132,7 +140,7 @@ class TimeBudget:
     def _charge(account: _Account, purpose: Purpose, cost: float, pass_cost: float) -> None:
         is_first_fit = purpose == "fit" and purpose not in account.last_costs
         account.last_costs[purpose] = cost, pass_cost
-        if is_first_fit:  # no teacher teaches without it
+        if is_first_fit:  # it is free, because distillation cannot start without it
             return
         if purpose in _OF_FITS and pass_cost:
             num_passes = min(account.extra_passes, cost / pass_cost)
@@ -142,10 +150,10 @@ class TimeBudget:
         account.minor_credit -= cost * (purpose in _MINOR)
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain data; it may be taken on one rank alone."""
+        """Return the state as plain data. A single rank may call this."""
         return {"account": asdict(self._account), "unsettled": [*self._unsettled], "size": self._update_size}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`."""
+        """Restore the state that `state_dict` returned."""
         self._account, self._unsettled = _Account(**state["account"]), [*state["unsettled"]]
         self._account.last_costs, self._update_size = {**self._account.last_costs}, state["size"]

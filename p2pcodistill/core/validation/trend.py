@@ -13,13 +13,14 @@ MAX_SCORE = 100.0
 """Scores are at most 1, or else they are percentages or decibels."""
 _MIN_PERCENT = 10.0
 _MIN_CHANGE = 0.005
-"""A share of the figure."""
+"""The smallest change that counts, as a fraction of the first value."""
 _DIP = 0.1
-"""A loss that overfits has first fallen by this share of its later rise."""
+"""A curve that falls and then rises counts as an overfitting loss if its fall exceeds this fraction of its rise."""
 
 
 def falls(curve: Iterable[float]) -> bool | None:
-    """Whether the figure has fallen as the model learnt; None if it has hardly moved, or has risen unlike any score."""
+    """Return True if the metric has fallen during training, like a loss, and False if it has risen like a score. Return
+    None if it has hardly changed, or has risen to values that are unusual for a score."""
     values = [value for value in curve if math.isfinite(value)]
     if not values:
         return None

@@ -29,18 +29,21 @@ from p2pcodistill.core.validation.predictions import LabelLoss
 GAP = 0.05
 LEAD = 0.05
 _MIN_GAP = -0.5
-"""Beyond this, training is another task than the validation, as with a large margin or heavy augmentation."""
+"""A relative gap below this means that the training and validation losses are not comparable, as with a large margin or
+heavy augmentation."""
 _ALONE = 1e6
-"""The odds at which a mixture is its teacher."""
+"""Odds so high that the mixture is effectively the teacher alone."""
 _MAX_BATCHES = 32
-"""Of the recent training loss."""
+"""The maximum number of batches from which the recent training loss is computed."""
 _MIN_RECENT_STEPS = 5
 _RECENT_SHARE = 1 / 8
-"""Of the steps so far."""
+"""The recent training loss covers this fraction of the steps so far, and at least `_MIN_RECENT_STEPS`."""
 _MAX_STRIDE_STEPS = 7
-"""It is prime, because kinds of batches may take turns."""
+"""The largest stride between sampled steps. It is prime, so that it does not align with a loop that alternates between
+kinds of batches."""
 _MIN_THINNED_LOGITS, _MIN_THINNED_POSITIONS, _THINNING = 1 << 28, 2048, 7
-"""A pass over so many logits takes a noticeable part of a step. If enough positions are left, only one in seven counts."""
+"""Computing the loss of this many logits takes a noticeable part of a step. So only every seventh position is used, if
+enough positions remain."""
 
 
 class DistillationTrigger:
@@ -52,20 +55,20 @@ class DistillationTrigger:
     def __init__(self, clock: RunClock, ranks: Ranks, *, applies: bool) -> None:
         self._clock, self._ranks = clock, ranks
         self.is_for_all = not applies
-        """Whether no teacher has to wait any more, whatever comes."""
+        """Whether distillation has been enabled for all teachers, permanently."""
         self.leaders: frozenset[str] = frozenset()
         self.unsound: frozenset[str] = frozenset()
-        """Those whose predictions were not finite when it was seen who leads."""
+        """The teachers whose loss was NaN when the `leaders` were last determined."""
         self.gap = math.nan
-        """The share by which the validation loss last exceeded the training loss; NaN if that is not known."""
+        """The fraction by which the validation loss last exceeded the training loss, or NaN if that is unknown."""
         self._recent: deque[tuple[int, Tensor]] = deque(maxlen=_MAX_BATCHES)  # steps, with sums and counts
 
     def admitted(self, teachers: Collection[str], step: int) -> set[str]:
-        """Those of the `teachers` that need not wait."""
+        """Return the `teachers` for which distillation is not deferred."""
         return {*teachers} if self.admits_all(step) else {*teachers} & self.leaders
 
     def admits_all(self, step: int) -> bool:
-        """Whether a teacher need not lead."""
+        """Whether all teachers are admitted, and not only the `leaders`."""
         return self.is_for_all or (math.isnan(self.gap) and not self._clock.teachers_wait(step))
 
     def wants_batch(self, step: int) -> bool:
@@ -73,7 +76,7 @@ class DistillationTrigger:
         return not self.is_for_all and step % min(_MAX_STRIDE_STEPS, 1 + step // 200) == 0
 
     def note_batch(self, outputs: OutputSpec, logits: Tensor, labels: Tensor, step: int) -> None:
-        """Add a batch to that sample. This does not wait for the device."""
+        """Add a batch to the sample of the training loss. This does not synchronise with the device."""
         is_large = outputs.are_classes and outputs.class_axis == -1 and logits.numel() >= _MIN_THINNED_LOGITS
         if (
             is_large
@@ -85,7 +88,8 @@ class DistillationTrigger:
         self._recent.append((step, LabelLoss.sums(outputs, logits, labels)))
 
     def note_validation(self, label_loss: float, step: int) -> None:
-        """On every rank: the student has this default loss on the validation, or NaN."""
+        """Update the gap from the student's default loss on the validation data, which is NaN if unknown. All ranks have
+        to call this."""
         if self.is_for_all:
             return
         first_step = step - max(_MIN_RECENT_STEPS, _RECENT_SHARE * step)
@@ -98,24 +102,24 @@ class DistillationTrigger:
             self._recent.clear()
 
     def note_teachers(self, loss_of: MixtureLoss, teachers: Collection[str], step: int) -> None:
-        """On every rank: see which of the `teachers` lead, if that matters."""
+        """Determine which of the `teachers` lead, unless all are admitted anyway. All ranks have to call this."""
         if not self.admits_all(step):
             own, losses = loss_of({}), {name: loss_of({name: _ALONE}) for name in teachers}
             self.leaders = frozenset(name for name in losses if losses[name] < own - LEAD * abs(own))
             self.unsound = frozenset(name for name in losses if math.isnan(losses[name]))
 
     def forget(self) -> None:
-        """The validation has turned out to give no loss."""
+        """Reset the leaders and the gap, because the validation function has turned out to return a score."""
         self.leaders, self.gap = frozenset(), math.nan
 
     def rest_steps(self, step: int) -> int:
-        """Until the student's own loss is measured again."""
+        """Return the number of steps until the student is validated again."""
         if math.isnan(self.gap):
             return step // 4
         return step // 6 if self.gap > GAP / 3 else step // 2
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the state as plain data."""
         return {
             "is_for_all": self.is_for_all,
             "leaders": sorted(self.leaders),
@@ -124,7 +128,7 @@ class DistillationTrigger:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`."""
+        """Restore the state that `state_dict` returned."""
         self.is_for_all |= state["is_for_all"]
         self.leaders = frozenset(state["leaders"])
         self.gap = math.nan if state["gap"] is None else state["gap"]

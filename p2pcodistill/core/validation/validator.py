@@ -49,12 +49,13 @@ from p2pcodistill.errors import ConfigError
 Validate: TypeAlias = Callable[[nn.Module], float | Tensor | None]
 """model -> the site's validation loss. A rank that has no part in the validation returns None."""
 Draw: TypeAlias = Callable[[int], Iterable[tuple[Any, Any]]]
-"""step -> the inputs and targets of this rank's part of a sample of validation batches."""
+"""step -> the inputs and targets of this rank's part of a sample of the validation batches."""
 
 _RETRY_STEPS = 100
-"""What has failed is tried again after twice the steps so far, and so many more."""
+"""A way of validating that has failed is retried at twice the current step plus this number."""
 _OTHER_LOSS = 0.1
-"""A logged validation loss that differs from the default loss by this share is another kind of loss."""
+"""A logged validation loss counts as another kind of loss if it differs from the default loss by more than this
+fraction."""
 _ADVICE = "pass join validate=, a function from a model to your validation loss"
 
 
@@ -64,16 +65,16 @@ class MixtureLosses(NamedTuple):
     loss_at: Callable[[Mapping[str, float], float], float]
     """A `MixtureLoss` that also takes the student's temperature."""
     source: str
-    """What `TeachersWeighed` calls it."""
+    """The name of the data on which the losses are computed, as `TeachersWeighed` reports it."""
     label_loss: float
     """The student's default loss; NaN if that is not known."""
     temperatures: Sequence[float]
-    """Those at which the student may validate better, in rising order."""
+    """The candidate temperatures for calibrating the student, in ascending order."""
     num_positions: int
-    """Of this rank's part of the validation."""
+    """The number of positions in this rank's part of the validation data."""
 
     def loss_of(self, odds: Mapping[str, float]) -> float:
-        """The `MixtureLoss` with the student as it is."""
+        """The `MixtureLoss` with the student at a temperature of 1."""
         return self.loss_at(odds, 1.0)
 
 
@@ -110,44 +111,46 @@ class Validator:
         self.is_scripts = validate is not None
         """Whether the function is the `validate` of `join`, and not a trainer's."""
         self.draw: Draw | None = None
-        """Only the reference loop has one."""
+        """Samples validation batches on demand. Only the built-in training loop provides this function."""
         self.advice = _ADVICE
         """How the user of this training loop can provide validation data."""
         self.classes = LabelShift()
         self.stopwatch = stopwatch
         self.time = TimeBudget(stopwatch, ranks, is_learning=bool(bank.teachers))
         self.is_asking = False
-        """Whether the student may be a candidate, whose losses must not be logged."""
+        """Whether an `asking` context is active. The student may then hold candidate weights, whose losses must not be
+        logged."""
         self.wants_batches = False
-        """Whether a function that is running now should `show` its batches."""
+        """Whether the batches that the running validation function passes to `show` are cached."""
         self.has_been_served = validate is not None
-        """Whether there has ever been a validation."""
+        """Whether a validation function or validation batches have ever been provided."""
         self._new_batches = functools.partial(CachedValidationBatches, bank, gate, ranks, forward)
         self.shown = self._new_batches(-1)
         self.shown_step = -1
-        """When any rank has last been shown batches, as far as the ranks have agreed."""
+        """The last step at which any rank received validation batches, as of the ranks' last agreement."""
         self._step = self._check_step = 0
         self._replay = ReplayResult.SAME
         self._due: frozenset[str] = frozenset()
-        self._have_due_run = self._only_shows = self._changes_outputs = False
-        # That counts if a check tells nothing, as on a ruined teacher.
+        self._have_due_run = self._only_passes_batches = self._changes_outputs = False
+        # If a replay check is inconclusive, as on a diverged teacher, replays are only used if `forward` is trusted.
         self._trusts_forward = forward is forward_stateless
-        self._judges_weights = judges_weights
+        self._validates_weights = judges_weights
         self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
         self._trusts_criterion = True
         self._has_mixed = False
         self.directions = MetricModes(self)
         self.known_loss = -1, math.nan
-        """The last step at which a fit has had the function's loss for the student, and that loss."""
+        """The last step at which a fit computed the student's loss with the validation function, and that loss."""
 
     # --- what a training loop supplies -----------------------------------------------------------------------------------
 
     def serve(
         self, *, advice: str, validate: Validate | None = None, draw: Draw | None = None, is_loss: bool = True
     ) -> None:
-        """Take a trainer's validation, unless the script has given its own. If it fails, that is only warned of.
+        """Use a trainer's validation, unless the script has passed its own function. A failure of the trainer's
+        validation only causes a warning.
 
-        `is_loss` is False if the trainer does not know what it validates and logs."""
+        `is_loss` is False if the metric that the trainer computes and logs may be a score."""
         self.advice, self.draw = advice, draw
         self.has_been_served |= validate is not None or draw is not None
         if not self.is_scripts:
@@ -155,17 +158,20 @@ class Validator:
         self.directions.serve(is_loss=is_loss)
 
     def show(self, batch: Batch, step: int, *, is_trainers: bool) -> None:
-        """On any rank: take a validation batch. Those of one step are one validation, which replaces the last."""
+        """Cache a validation batch. The batches of one step form one validation, which replaces the previous one. A
+        single rank may call this."""
         has_loss = self.gate.criterion is not None or self.gate.outputs.kind != "none"
         if (self.wants_batches or not self.is_asking) and batch.targets is not None and has_loss:
             if step != self.shown.step:
                 last, self.shown = self.shown, self._new_batches(step)
-                if not is_trainers:  # it has no loop whose variables could be read
-                    self._doubt_replay(last, batch)
+                if not is_trainers:  # with a trainer, `forward` cannot read variables of a loop
+                    self._check_replay_if_due(last, batch)
             self.shown.add(batch)
 
-    def _doubt_replay(self, last: CachedValidationBatches, batch: Batch) -> None:
-        """A sharded model cannot be checked: a replay that fails at one rank would end the job."""
+    def _check_replay_if_due(self, last: CachedValidationBatches, batch: Batch) -> None:
+        """Start a replay check for the new validation if one is due, and run the expected teachers immediately while
+        replays are in doubt. A sharded model cannot be checked, since a replay that fails on one rank would end the
+        job."""
         shown, is_sharded = self.shown, self.bank.student.is_sharded
         is_open = last.replay == ReplayResult.UNKNOWN and not self._trusts_forward
         is_due = is_open or shown.step >= self._check_step
@@ -198,7 +204,8 @@ class Validator:
         return OutputSpec(outputs.kind, self.gate.rearrangement.source_axis(outputs.class_axis))
 
     def after_update(self, step: int, *, may_agree: bool) -> None:
-        """On every rank, before the strategies. Now and then, the ranks `may_agree` on whether there are batches."""
+        """Call this on every rank after each update, before the strategies' hooks. With `may_agree`, the ranks also agree
+        on whether there are validation batches."""
         self._step = step
         self.time.note_update()
         self.shown.end_check()
@@ -223,7 +230,7 @@ class Validator:
             self._replay = ReplayResult.SAME if is_harmless else ReplayResult(found)
         if self._replay != ReplayResult.SAME:
             self._have_due_run = self.ranks.min_max(int(shown.at_once is not None))[1] > 0
-        if self._replay == ReplayResult.OTHER and self._judges_weights and not self.is_available:
+        if self._replay == ReplayResult.OTHER and self._validates_weights and not self.is_available:
             self.warn(
                 "validation batches cannot be run later, as forward may read variables of the loop, so only the gate "
                 f"judges the neighbours' weights: {_ADVICE}",
@@ -231,7 +238,7 @@ class Validator:
             )
 
     def check_logged_loss(self, loss: float, step: int) -> None:
-        """Warn if the script logs another kind of validation loss than that by which its batches are judged."""
+        """Warn if the script logs another kind of validation loss than the one that is computed on its cached batches."""
         plain, is_same = self.compare_with_cached(loss, step)
         if is_same is False and self._validate is None and self.gate.criterion is None:
             self.warn(
@@ -241,7 +248,8 @@ class Validator:
             )
 
     def compare_with_cached(self, loss: float, step: int) -> tuple[float, bool | None]:
-        """The loss of the batches that were shown at this step, and whether `loss` is the same; None without any."""
+        """Return the loss of the validation batches passed at this step, and whether `loss` is close to it. Without such
+        batches, return NaN and None."""
         losses = self.shown.losses() if step == self.shown.step else []
         if not losses:
             return math.nan, None
@@ -257,29 +265,31 @@ class Validator:
                 topic="precision",
             )
 
-    # --- what strategies ask ---------------------------------------------------------------------------------------------
+    # --- the interface for strategies -----------------------------------------------------------------------------------
 
     @property
     def is_available(self) -> bool:
         """Whether there is a validation. That may change: batches may come later, and a trainer's validation may fail."""
         if self._replay != ReplayResult.SAME:
-            return self.has_function and not self._only_shows
+            return self.has_function and not self._only_passes_batches
         return self.has_function or self._has_batches
 
     @property
     def has_function(self) -> bool:
-        """Whether the validation is a function, which may take any time."""
+        """Whether the site has a usable validation function, whose cost is not known in advance."""
         return self._can_call and not self.has_score
 
     @property
     def has_score(self) -> bool:
-        """Whether higher seems to be better for the function, which is therefore not asked."""
+        """Whether the function seems to return a score, for which higher is better. It is then not used for any
+        decision."""
         return self.directions.of_function.is_loss is False
 
     @property
     def returns_metric(self) -> bool:
-        """Whether there is a function that gives a loss or a score, and does not only show batches."""
-        return self._can_call and not self._only_shows
+        """Whether there is a function that returns a loss or a score, instead of only passing batches to
+        `Codistiller.loss`."""
+        return self._can_call and not self._only_passes_batches
 
     @property
     def _can_call(self) -> bool:
@@ -302,25 +312,26 @@ class Validator:
                         drawn = self.draw(self._step)
                         self.shown.kept = [CachedBatch(*each, None, self.bank.device) for each in drawn]
                 yield
-        finally:  # a loop may catch the error, and go on
+        finally:  # a loop may catch the error and continue
             self.is_asking = False
 
     def loss(self) -> float:
-        """The validation loss of the student's weights as they are now. It is NaN if they are ruined, or if the
-        validation has failed, which is then no longer available. Raises what the script's own function raises."""
+        """Return the validation loss of the student's current weights. It is NaN if they have diverged, or if the
+        validation has failed, after which it is unavailable. Errors of the script's own function propagate."""
         if self.has_function and (loss := self.call_plainly()) is not None:
             return loss
         return self._loss_on_batches()
 
     def figure(self) -> float | None:
-        """For the log: `loss`, or the function's score. None if there is no validation."""
+        """Return the value to log: the `loss`, or the function's score. It is None if there is no validation."""
         if self.has_score and self._can_call:
             return self.call_plainly()
         loss = self.loss()
         return loss if self.is_available else None
 
     def candidate_loss(self) -> float:
-        """`loss` for other weights, once it has worked for the student's own. If a function fails now, they are to blame."""
+        """Like `loss`, for candidate weights, after `loss` has succeeded for the student's own. If the function fails
+        now, the failure is attributed to the candidate, and the result is NaN."""
         try:
             loss = self._call(may_fail=True) if self.has_function else None
         except UnusableError:
@@ -332,25 +343,26 @@ class Validator:
         return math.nan if predictions is None else predictions.loss({})
 
     def expect(self, teachers: Collection[str]) -> None:
-        """On every rank: the next `mixtures` will be with these teachers, who may have to run while batches are shown."""
+        """Announce the teachers of the next `mixtures` call, since they may have to run as soon as the loop passes its
+        validation batches. All ranks have to call this."""
         if self._due != {*teachers}:
             self._due, self.shown.at_once, self._have_due_run = frozenset(teachers), None, False
 
     @property
     def can_mix(self) -> bool:
-        """Whether `mixtures` is worth a try."""
+        """Whether `mixtures` can be expected to succeed."""
         if self.has_function:
             return self._works("mixing") or self._has_batches
         return self._has_batches and (self._replay == ReplayResult.SAME or self._have_due_run)
 
     @property
     def can_validate_student(self) -> bool:
-        """Whether `mixtures` without teachers can be had at any step."""
+        """Whether `mixtures` can be called without teachers at any step."""
         return self.has_function or (self.draw is not None and self._has_batches)
 
     @property
     def awaits_batches(self) -> bool:
-        """Whether the loop still seems to validate."""
+        """Whether the loop has passed validation batches recently enough that more are expected."""
         return self._has_batches and self._step < 2 * self.shown_step + _RETRY_STEPS
 
     def mixtures(
@@ -361,8 +373,8 @@ class Validator:
         is_trial: bool = False,
         finds_label_loss: bool = False,
     ) -> MixtureLosses:
-        """Within `asking`: the student's mixtures with these teachers. This and their `loss_of` raise UnusableError, of
-        which the node has then been warned."""
+        """Return the losses of the student's mixtures with these teachers. Call this within `asking`. This method and the
+        returned loss functions may raise UnusableError, for which the caller need not give a warning."""
         tempers = bool(teachers) and self.gate.outputs.kind != "numbers"
         by_function = functools.partial(
             self._mixtures_by_function,
@@ -378,7 +390,7 @@ class Validator:
         loss = self.call_plainly() if self.has_function else None
         if is_trial and loss is not None and not math.isfinite(loss):
             raise UnusableError("a score may be undefined for an untrained model")
-        if loss is not None and self._works("mixing") and not self._do_batches_explain(loss):
+        if loss is not None and self._works("mixing") and not self._matches_batches(loss):
             with contextlib.suppress(UnusableError):
                 return by_function(loss)
         predictions = self._predict(teachers)
@@ -393,15 +405,16 @@ class Validator:
             predictions.loss, "validation", label_loss, temperatures, predictions.num_positions
         )
 
-    # --- a function ------------------------------------------------------------------------------------------------------
+    # --- the validation function ----------------------------------------------------------------------------------------
 
     def call_plainly(self) -> float | None:
-        """The function's figure for the student. None if it fails, or only shows batches."""
+        """Return the function's result for the student alone. It is None if the function fails, or only passes batches to
+        `Codistiller.loss`."""
         self.wants_batches = self.shown.step != self._step
         try:
             with self.time.one_pass():
                 loss = self._call(may_fail=not self.is_scripts)
-            self._only_shows = loss is None
+            self._only_passes_batches = loss is None
             self._agree_on_batches()
             if loss is None and not (self._has_batches and self.shown_step == self._step):
                 raise UnusableError("it gives no loss")
@@ -413,7 +426,8 @@ class Validator:
             self.wants_batches = False
 
     def _call(self, *, may_fail: bool) -> float | None:
-        """The mean of what the ranks' functions return, if any does."""
+        """Call the function, and return the mean over the ranks on which it returns a value, or None if there are
+        none."""
         with self._running(may_fail=may_fail):
             result = self._validate_in_eval_mode()
             try:
@@ -427,21 +441,21 @@ class Validator:
         return self._mean_of_given(None if result is None else total)
 
     def try_function(self) -> float | None:
-        """The function's figure; NaN if it fails, which is not held against it."""
-        return self._mean_of_given(self._figure_of(self._validate_in_eval_mode))
+        """Return the function's result, or NaN if it fails. Such a failure does not disable the function."""
+        return self._mean_of_given(self._result_of(self._validate_in_eval_mode))
 
     def try_evaluate(self, evaluate: Callable[[], float]) -> float:
-        """The same for the `evaluate` that ends a training, whose figure on rank 0 counts."""
-        figure: float | None = self.ranks.broadcast_object(self._figure_of(evaluate))
+        """Like `try_function`, for the `evaluate` of the final model selection. The result is that of rank 0."""
+        figure: float | None = self.ranks.broadcast_object(self._result_of(evaluate))
         return math.nan if figure is None else figure
 
-    def _figure_of(self, function: Callable[[], float | Tensor | None]) -> float | None:
-        """This rank's; NaN if the function fails."""
+    def _result_of(self, function: Callable[[], float | Tensor | None]) -> float | None:
+        """Return the function's result on this rank, or NaN if it fails."""
         figure: float | None = math.nan
         with contextlib.suppress(UnusableError), self._running(may_fail=True):
             try:
                 figure = None if (result := function()) is None else float(result)
-            except OverflowError:  # a perplexity
+            except OverflowError:  # as from the `exp` of a perplexity
                 figure = math.inf
         return figure
 
@@ -454,8 +468,9 @@ class Validator:
         with in_eval_mode(self._model):
             return self._validate(self._model)
 
-    def _do_batches_explain(self, loss: float) -> bool:
-        """Whether the function has shown batches, and its `loss` is not known to differ from theirs."""
+    def _matches_batches(self, loss: float) -> bool:
+        """Whether the function has passed batches at this step, and its `loss` is not known to differ from the loss on
+        them."""
         if self.shown_step != self._step or not self._has_batches:
             return False
         losses = self.shown.losses()
@@ -471,8 +486,9 @@ class Validator:
         finds_label_loss: bool,
         tempers: bool,
     ) -> MixtureLosses:
-        """If the student's loss is `expected`, because it has just been measured, the function is checked."""
-        call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
+        """Evaluate mixtures with the validation function. `expected` is the student's loss if it has just been measured,
+        and is used to check that the function reads the same data in each call."""
+        call = functools.partial(self._call, may_fail=True)  # it has already succeeded without a mixture
         ensemble = Ensemble(
             self.bank, self._returned_outputs, num_classes, call, self.ranks, self.time.mixing
         )
@@ -484,7 +500,8 @@ class Validator:
                     "forward= changes the teachers' outputs, but validate= weighs them by what their models return: move "
                     "that change into the model, or let validate pass its batches to codistiller.loss and return None"
                 )
-            if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
+            # Skip this in the dry run: inverting an untrained student's logits may not change its loss.
+            if not (self._has_mixed or is_trial):
                 ensemble.require_dependence(own)
                 self._has_mixed = True
         if not is_trial and math.isclose(own, ensemble.label_loss, rel_tol=SAME_FIGURE):
@@ -518,7 +535,8 @@ class Validator:
         return CachedPredictions(self.gate.outputs, criterion, self.ranks, shift_C)
 
     def check_criterion(self, predictions: CachedPredictions) -> bool:
-        """Whether the criterion can be called later on these. If not, the default loss stands for it from now on."""
+        """Whether the criterion gives the same losses when it is called again on these predictions. If not, the default
+        loss replaces it from now on."""
         if predictions.is_repeatable():
             return True
         self._trusts_criterion = False
@@ -527,7 +545,8 @@ class Validator:
         return False
 
     def _predict(self, teachers: Collection[str]) -> CachedPredictions | None:
-        """None if there are no batches, or if the models cannot run on them."""
+        """Return the predictions of the student and these teachers on the cached batches. Returns None if there are no
+        batches, or if the models cannot run on them."""
         if not self._has_batches:
             return None
         if self.draw is None:
@@ -536,7 +555,7 @@ class Validator:
         predictions = self.new_predictions(self.shown.kept if teachers else ())
         try:
             if self._replay == ReplayResult.SAME:
-                # `forward` and the criterion need only work on training batches.
+                # `forward` and the criterion are only required to work on training batches.
                 with self._running(may_fail=True):
                     self.shown.predict(teachers, predictions)
             elif teachers and self._have_due_run:
@@ -561,10 +580,11 @@ class Validator:
 
     @contextlib.contextmanager
     def _running(self, *, may_fail: bool) -> Iterator[None]:
-        """If the code `may_fail`, any rank's error becomes an UnusableError on all. That cannot be if the model is
-        sharded: the others are gathering weights, and this rank's next collectives would meet theirs."""
+        """A context for running the script's code. With `may_fail`, an error on any rank raises UnusableError on all
+        ranks. That is impossible for a sharded model: the other ranks are in an all-gather, with which this rank's next
+        collective would be mismatched."""
         may_fail = may_fail and not self.bank.student.is_sharded
-        torch.clear_autocast_cache()  # within the script's autocast, it holds casts of earlier weights
+        torch.clear_autocast_cache()  # inside the script's autocast, it may hold casts of earlier weights
         try:
             with same_random_numbers(self.bank.device):
                 yield
@@ -574,7 +594,7 @@ class Validator:
             has_any_failed(self.ranks, error)
             raise UnusableError(f"{type(error).__name__}: {error}") from error
         finally:
-            torch.clear_autocast_cache()  # it holds casts of these weights, without a gradient
+            torch.clear_autocast_cache()  # it now holds casts that were made without gradients
         if may_fail and has_any_failed(self.ranks, None):
             raise UnusableError("it has failed on another rank")
         reshard(self._model)

@@ -540,7 +540,7 @@ def test_a_site_that_has_ruined_its_own_weights_ends_with_those_of_the_neighbour
     site.model[0].bias.data.fill_(-1e4)  # no unit is active, with or without a mean
     site.model[2].bias.data.zero_()
     train(20, other, site)
-    trials = site.codistiller._strategies[1]._trials
+    trials = site.codistiller._strategies[1]._averaging
     trials.refused.add("b"), trials.suspected.add("b")
     assert try_final_mean(site.codistiller, lambda: float(site.validate()))
     assert site.told(WeightsAdopted)[-1].teacher == "b" and site.validate() < 0.8

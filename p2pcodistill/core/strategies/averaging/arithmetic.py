@@ -34,46 +34,48 @@ from p2pcodistill.core.strategies.averaging.owners import TensorOwners, buckets
 type Tensors = Mapping[str, Tensor]
 
 _BUCKET_NUMBERS = 1 << 22
-"""So many are held at a time where whole tensors are needed."""
+"""The maximum number of elements in a bucket, for operations that need whole tensors. It limits their temporary
+memory."""
 
 
-def _wide(tensor: Tensor) -> torch.dtype:
+def _compute_dtype(tensor: Tensor) -> torch.dtype:
     return torch.promote_types(tensor.dtype, torch.float32)
 
 
 def _origin(position: float, own_BE: Tensor, *ends_BE: Tensor) -> tuple[Tensor]:
-    """The weights at this `position` between two ends, or those of the only one."""
-    first_BE, *others_BE = (each.to(_wide(own_BE)) for each in ends_BE)
+    """Interpolate linearly between two snapshots (`ends`) at `position`. If only one is given, return its weights."""
+    first_BE, *others_BE = (each.to(_compute_dtype(own_BE)) for each in ends_BE)
     return (first_BE.lerp(others_BE[0], position) if others_BE else first_BE,)
 
 
 def _difference(position: float, own_BE: Tensor, theirs_BE: Tensor, *ends_BE: Tensor) -> tuple[Tensor]:
-    """Without the ends of an origin, `theirs` is the difference already."""
-    theirs_BE = theirs_BE.to(_wide(own_BE))
+    """Return the teacher's weights minus the origin. If no `ends` are given, `theirs` already holds that difference."""
+    theirs_BE = theirs_BE.to(_compute_dtype(own_BE))
     return (theirs_BE - _origin(position, own_BE, *ends_BE)[0] if ends_BE else theirs_BE,)
 
 
-def _moved(share: float, position: float, own_BE: Tensor, *others_BE: Tensor) -> tuple[Tensor]:
+def _averaged(share: float, position: float, own_BE: Tensor, *others_BE: Tensor) -> tuple[Tensor]:
     return (own_BE.add(*_difference(position, own_BE, *others_BE), alpha=share),)
 
 
 def _mean(own_BE: Tensor, first_BE: Tensor, *others_BE: Tensor) -> tuple[Tensor]:
     if not others_BE:
         return (first_BE,)
-    return (sum(others_BE, first_BE.to(_wide(own_BE))).div_(1 + len(others_BE)),)
+    return (sum(others_BE, first_BE.to(_compute_dtype(own_BE))).div_(1 + len(others_BE)),)
 
 
 def _norms(own_BE: Tensor, theirs_BE: Tensor) -> tuple[Tensor, ...]:
-    """Of each block: that of the difference, and the own."""
+    """Return two L2 norms for each block: that of `theirs - own`, and that of `own`."""
     both = theirs_BE.to(own_BE.dtype) - own_BE, own_BE
-    return tuple(torch.linalg.vector_norm(each, dim=1, dtype=_wide(each)).float() for each in both)
+    return tuple(torch.linalg.vector_norm(each, dim=1, dtype=_compute_dtype(each)).float() for each in both)
 
 
 def _groups(
     inputs: Sequence[Tensors], names: Iterable[str]
 ) -> Iterator[tuple[list[str], list[list[Tensor]]]]:
-    """Names whose tensors can share pieces, and these tensors of all `inputs`, flat. Those whose numbers are in another
-    order in memory, as with `channels_last`, are copied for that, and so come a few at a time."""
+    """Group the `names` by dtype, device and contiguity, so that each group can be processed together. Yields a group's
+    names and its flattened tensors from each of the `inputs`. Flattening copies non-contiguous tensors, such as
+    `channels_last` ones, so those are yielded in small buckets."""
     names = [name for name in names if inputs[0][name].numel()]
     columns = [[each[name] for name in names] for each in inputs]
     kinds = [[(each.dtype, each.device, each.is_contiguous()) for each in column] for column in columns]
@@ -88,7 +90,8 @@ def _groups(
 
 
 def _compute(compute: Arithmetic, inputs: Sequence[Tensors], names: Iterable[str], into: Tensors) -> None:
-    """Write what becomes of these tensors of the `inputs` `into` the first of them, or into contiguous ones."""
+    """Apply `compute` to the named tensors of the `inputs`, and write the results to `into`. That must either be
+    `inputs[0]` or hold contiguous tensors."""
     for group, flats in _groups(inputs, names):
         results = flats[0] if into is inputs[0] else [flat(into[name]) for name in group]
         run_in_line(compute, flats, [results])
@@ -99,15 +102,16 @@ def _compute(compute: Arithmetic, inputs: Sequence[Tensors], names: Iterable[str
 
 @dataclass(frozen=True, slots=True)
 class ReferenceWeights:
-    """The student's weights, interpolated at a `position` from 0 to 1 between two snapshots. None stands for its present
-    weights."""
+    """The origin of an averaging step: the student's weights, interpolated at a `position` from 0 to 1 between two
+    snapshots. A snapshot of None stands for the current weights."""
 
     earlier: Tensors | None = None
     later: Tensors | None = None
     position: float = 0.0
 
     def ends(self, state: Tensors) -> list[Tensors]:
-        """The one or two that count. What they lack is as in the present `state`."""
+        """Return the snapshots to interpolate between, or only the earlier one at position 0. Tensors that a snapshot
+        lacks are taken from the current `state`."""
         snapshots = (self.earlier, self.later) if self.position else (self.earlier,)
         return [{**state, **(each or {})} for each in snapshots]
 
@@ -118,7 +122,7 @@ class AveragingUpdate:
     origin, `theirs` holds these differences. The `buffers`, such as codebooks, could leave their valid range in that way,
     so they are interpolated from their present values.
 
-    A rank only needs the origins and differences of the tensors that the `owners` give it. All ranks make the same calls.
+    A rank only needs the origins and differences of the tensors that it owns (`owners`). All ranks make the same calls.
     """
 
     theirs: Tensors
@@ -128,32 +132,35 @@ class AveragingUpdate:
     owners: TensorOwners = field(default_factory=TensorOwners)
 
     def _parts(self, state: Tensors) -> Iterator[tuple[list[str], float, list[Tensors]]]:
-        """This rank's buffers, and its weights: their names, and the position and ends of their origin."""
+        """Yield this rank's buffers, and then its parameters. Each item has their names, and the interpolation position
+        and the snapshots of their origin."""
         own, origin = self.owners.own(self.theirs), self.origin
         yield [name for name in own if name in self.buffers], 0.0, [state]
         weights = [name for name in own if name not in self.buffers]
         yield (weights, 0.0, []) if origin is None else (weights, origin.position, origin.ends(state))
 
     def add_to(self, state: Tensors) -> None:
-        """Move the tensors of `state`."""
+        """Apply the averaging step to the tensors of `state`, in place."""
         with torch.profiler.record_function("p2pcodistill.move"):
             for names, position, ends in self._parts(state):
-                _compute(partial(_moved, self.share, position), [state, self.theirs, *ends], names, state)
+                _compute(partial(_averaged, self.share, position), [state, self.theirs, *ends], names, state)
             self.owners.broadcast(state, self.theirs)
 
     def assign_origin(self, state: Tensors) -> None:
-        """Give the tensors of `state` the values of the origin."""
+        """Overwrite the tensors of `state` with the values of the origin."""
         with torch.profiler.record_function("p2pcodistill.move"):
             for names, position, ends in self._parts(state):
                 _compute(partial(_origin, position), [state, *ends], names if ends else (), state)
             self.owners.broadcast(state, self.theirs)
 
     def amounts(self, state: Tensors) -> Iterator[Tensors]:
-        """What `add_to` would add to each tensor, a few tensors at a time. Read them all before `state` moves."""
+        """Yield the deltas that `add_to` would add, one bucket of tensors at a time. Exhaust the iterator before changing
+        `state`."""
         parts = [({*names}, position, ends) for names, position, ends in self._parts(state)]
         for bucket in buckets({name: state[name] for name in self.theirs}, _BUCKET_NUMBERS):
             amounts = {
-                name: state[name].new_empty(state[name].shape, dtype=_wide(state[name])) for name in bucket
+                name: state[name].new_empty(state[name].shape, dtype=_compute_dtype(state[name]))
+                for name in bucket
             }
             for names, position, ends in parts:
                 own = [name for name in bucket if name in names]
@@ -163,11 +170,11 @@ class AveragingUpdate:
             yield amounts
 
     def on_host(self, state: Tensors, copy_stream: CopyStream) -> AveragingUpdate:
-        """The same move, which outlasts the teacher's checkpoint and the student's snapshots. Tensors that other ranks own
-        are on the meta device."""
+        """Return an equivalent update with its own tensors in host memory, which stays valid after the teacher's
+        checkpoint and the student's snapshots have been replaced. Tensors that other ranks own are on the meta device."""
         (buffers, _, _), (weights, position, ends) = self._parts(state)
         kept = copy_stream.empty(
-            {name: (state[name].shape, _wide(state[name])) for name in (*buffers, *weights)}
+            {name: (state[name].shape, _compute_dtype(state[name])) for name in (*buffers, *weights)}
         )
         _compute(_mean, [state, self.theirs], buffers, kept)
         _compute(partial(_difference, position), [state, self.theirs, *ends], weights, kept)
@@ -178,8 +185,8 @@ class AveragingUpdate:
 def copy_of(
     state: Tensors, names: Iterable[str], copy_stream: CopyStream, made: Sequence[Snapshot] = ()
 ) -> Snapshot:
-    """Copies of these tensors on the host, unless they have been `made`. They never change. From a GPU, they come beside
-    training."""
+    """Copy the named tensors to the host, reusing the copies in the snapshots that are already `made`. The copies are
+    never modified. Transfers from a GPU are asynchronous, and overlap with training."""
     own, known = {name: state[name] for name in names}, {name for each in made for name in each.tensors}
     on_host = host_copies({name: each for name, each in own.items() if each.is_cpu and name not in known})
     made = [*made, Snapshot(0, on_host, {})]
@@ -196,28 +203,29 @@ class WeightBackup:
         self._owners, self._copy_stream = owners, copy_stream
         self._copy = Snapshot(0, {}, {})
         self.names: Collection[str] = ()
-        """What the ranks have kept together."""
+        """The names of the tensors in the backup, over all ranks."""
 
     def take(self, state: Tensors, names: Iterable[str], made: Sequence[Snapshot] = ()) -> None:
-        """Keep these tensors of `state` in place of the last ones, whose memory is freed first. See `copy_of`."""
+        """Back up the named tensors of `state`. The previous backup is freed first. See `copy_of` for `made`."""
         with torch.profiler.record_function("p2pcodistill.backup"):
             self.names, self._copy = [*names], Snapshot(0, {}, {})
             self._copy = copy_of(state, self._owners.own(self.names), self._copy_stream, made)
 
     def tensors(self) -> Tensors:
-        """Those that this rank has kept, once they have arrived."""
+        """Wait until the copy to the host is complete, and return this rank's part of the backup."""
         self._copy.wait()
         return self._copy.tensors
 
     def restore(self, state: Tensors) -> None:
-        """On every rank: write them back."""
+        """Copy the backup into `state`. All ranks have to call this."""
         assign_average(state, [self._copy.for_training()], self.names, self._owners)
 
 
 def assign_average(
     state: Tensors, sources: Sequence[Tensors], names: Collection[str], owners: TensorOwners
 ) -> None:
-    """On every rank: give these tensors of `state` their mean in the `sources`, which only their `owners` read."""
+    """Overwrite the named tensors of `state` with their mean over the `sources`. Each tensor is computed by its owner and
+    then broadcast, so all ranks have to call this."""
     with torch.profiler.record_function("p2pcodistill.mean"):
         _compute(_mean, [state, *sources], owners.own(names), state)
         owners.broadcast(state, names)
@@ -226,8 +234,8 @@ def assign_average(
 def distance_and_size(
     own: Tensors, theirs: Tensors, names: Collection[str], ranks: Ranks
 ) -> tuple[float, float]:
-    """On every rank: the root mean squares of the difference between these tensors, and of the `own` ones. Ranks may
-    name different tensors."""
+    """Return the root mean square (RMS) of `theirs - own` and the RMS of `own`, over the named tensors. All ranks have to
+    call this, and they may name different tensors."""
     with torch.profiler.record_function("p2pcodistill.distance"):
         sizes, start = [own[name].numel() for name in names], 0
         device = next((own[name].device for name in names if not own[name].is_cpu), "cpu")
@@ -243,12 +251,13 @@ def distance_and_size(
 
 
 def floats_of(part: ModelPart) -> dict[str, Tensor]:
-    """The tensors of `part` that can be averaged: its own, as they are now. Of sharded ones, this rank's parts."""
+    """Return the floating-point tensors of `part`, which can be averaged, without copying them. For a sharded tensor,
+    this returns the local shard."""
     return {
         name: to_local(tensor) for name, tensor in part.read().tensors.items() if tensor.is_floating_point()
     }
 
 
 def running_statistics(part: ModelPart) -> frozenset[str]:
-    """The names of what batch norm, and others like it, have measured."""
+    """Return the names of the buffers of batch norm and instance norm layers."""
     return buffers_of(part.module, _NormBase)

@@ -1,10 +1,10 @@
 """Selects the neighbours with which a site averages at each exchange, and their mixing coefficients.
 
 A time-varying topology (*schedule*) has one *table* for each exchange, with that exchange's neighbours and their edge
-weights. The site cycles through the tables, and a checkpoint only counts if its sender is in the table of the exchange
-that it belongs to. Sites number their exchanges by the same plan, so those that keep pace use the same table at the same
-time. While a slow link makes a site skip planned exchanges, it still advances by only one table at each exchange that it
-makes.
+weights. An exchange whose table lists a neighbour is that neighbour's *turn*. The site cycles through the tables, and a
+checkpoint is only averaged if its sender is in the table of the exchange that it belongs to. Sites number their exchanges
+by the same plan, so sites that train at the same speed use the same table at the same time. While a slow link makes a
+site skip planned exchanges, it still advances by only one table at each exchange that it makes.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from typing import NamedTuple
 from p2pcodistill.core.teachers.run_clock import RunClock
 
 MAX_MISSED_TURNS = 2
-"""A neighbour that has missed so many turns counts out of turn, once: a slow one may never publish during its turn."""
+"""After missing this many turns, a neighbour is averaged once outside its turn: a slow one may never publish during
+it."""
 _IN_PACE_INTERVALS = 1.5
-"""A checkpoint that is further from the site's progress belongs to the exchange at which it arrives."""
+"""A checkpoint within this many exchange intervals of the site's progress is assigned to an exchange by its own progress.
+Any other is assigned by the step at which it arrives."""
 
 
 class _Exchange(NamedTuple):
-    """The site published after `step` updates. See `RunClock` for `progress` (its `exchanged`) and the planned `number`."""
+    """An exchange at which the site published after `step` updates. `progress` is `RunClock.exchanged` at that time, and
+    `number` is the exchange's index in the plan."""
 
     step: int
     progress: float
@@ -31,7 +34,8 @@ class _Exchange(NamedTuple):
 
 
 def mixing_coefficients(table: Mapping[str, float], share: float | str) -> dict[str, float]:
-    """The coefficient of each neighbour in one `table` of weights. With "auto", the site counts as much as their mean."""
+    """Return the mixing coefficient of each neighbour in a `table` of edge weights. The coefficients sum to `share`. With
+    "auto", the site's own weights get the mean of the neighbours' coefficients."""
     total = len(table) / (len(table) + 1) if isinstance(share, str) else share
     total_weight = sum(table.values())
     return {name: total * weight / total_weight for name, weight in table.items()}
@@ -47,16 +51,17 @@ class MixingSchedule:
         self._clock = clock
         self._exchanges: deque[_Exchange] = deque(maxlen=3)
         self._next_index = 0
-        self._missed: dict[str, list[Mapping[str, float]]] = {}  # each one's tables since it last counted
+        # For each neighbour, the tables of its latest turns since it was last considered for averaging.
+        self._missed: dict[str, list[Mapping[str, float]]] = {}
 
     def note_exchange(self, step: int) -> None:
         """Call this when the site publishes, after `step` updates."""
         number, progress = self._clock.exchange_number(step), self._clock.exchanged
-        if self._exchanges and step <= self._exchanges[-1].step:  # training has resumed further back
+        if self._exchanges and step <= self._exchanges[-1].step:  # training has resumed from an earlier step
             self._exchanges.clear()
         last = self._exchanges[-1] if self._exchanges else None
         if last is not None and last.progress == progress:
-            return  # it is only a sign of life
+            return  # this checkpoint is only a heartbeat, not a new exchange
         index = number if last is None else self._next_index
         self._next_index = (number if last is None or number == last.number + 1 else index) + 1
         self._exchanges.append(_Exchange(step, progress, number, index))
@@ -65,8 +70,8 @@ class MixingSchedule:
                 self._missed[name] = [*self._missed.get(name, [])[-MAX_MISSED_TURNS:], table]
 
     def coefficients(self, name: str, step: int, *, like_step: float) -> Mapping[str, float] | None:
-        """The table by which a checkpoint of `name` counts after `step` updates; None if it is not its turn. At
-        `like_step`, the site has the progress of that checkpoint."""
+        """Return the mixing coefficients that apply to a checkpoint of `name` after `step` updates, or None if it is not
+        that neighbour's turn. `like_step` is the step at which this site has the same progress as the checkpoint."""
         interval = self._clock.interval_steps(step)
         time = like_step if abs(step - like_step) <= _IN_PACE_INTERVALS * interval else step
         if self._exchanges:
@@ -77,11 +82,11 @@ class MixingSchedule:
             table = self._table(self._clock.exchange_number(round(time)))
         if name in table:
             return table
-        missed = self._missed.get(name, [])  # the first may be the turn in which it counted
+        missed = self._missed.get(name, [])  # the first entry may be a turn that it did not miss
         return missed[-1] if len(missed) > MAX_MISSED_TURNS else None
 
     def note_counted(self, name: str) -> None:
-        """A checkpoint of `name` has been compared with the site's weights, whatever came of that."""
+        """Record that a checkpoint of `name` was considered for averaging, whether or not it was accepted."""
         self._missed.pop(name, None)
 
     def _table(self, index: int) -> Mapping[str, float]:

@@ -24,7 +24,7 @@ from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.strategies.averaging.arithmetic import ReferenceWeights, copy_of
 
 MAX_ANNOUNCED = 64
-"""Versions of a teacher that may be on their way."""
+"""The maximum number of announced, but not yet processed, versions that are tracked for each teacher."""
 
 
 @dataclass(slots=True)
@@ -40,10 +40,10 @@ class OwnSnapshots:
     def __init__(self, teachers: Collection[str], copy_stream: CopyStream) -> None:
         self._teachers, self._copy_stream = frozenset(teachers), copy_stream
         self._snapshots: dict[int, _Snapshot] = {}  # by step
-        self._announced: dict[str, dict[Version, int]] = {}  # the student's step when it learnt of a version
-        self._settled: dict[
-            str, Version
-        ] = {}  # the last version of each teacher that counted or was left out
+        # For each teacher, the student's step at which each version was first announced.
+        self._announced: dict[str, dict[Version, int]] = {}
+        # For each teacher, the last version that was processed, whether or not it was averaged.
+        self._settled: dict[str, Version] = {}
 
     def remember(self, step: int, state: Mapping[str, Tensor], interval_steps: float) -> Snapshot:
         """Keep a copy of `state`, which the student publishes after `step` updates. Returns that copy."""
@@ -58,21 +58,22 @@ class OwnSnapshots:
             )
             used_up = [newer if is_awaited else older]
         if used_up:
-            del self._snapshots[used_up[0]]  # its memory serves the next one
+            del self._snapshots[used_up[0]]  # free its memory before the next snapshot is allocated
         self._snapshots[step] = _Snapshot(copy := copy_of(state, state, self._copy_stream))
         return copy
 
     def present(self, step: int) -> list[Snapshot]:
-        """The snapshot that still has the student's weights after `step` updates, if there is one."""
+        """Return the snapshot taken after `step` updates, in a list. The list is empty if there is none, or if an
+        averaging step has changed the weights since."""
         snapshot = self._snapshots.get(step)
         return [] if snapshot is None or snapshot.outdated_for else [snapshot.copy]
 
     def forget_snapshots(self) -> None:
-        """They are of other weights, or nothing more will be compared."""
+        """Delete all snapshots. Call this when the student's weights have been replaced, or when averaging has ended."""
         self._snapshots = {}
 
     def note_announced(self, newest: Mapping[str, Version], step: int) -> None:
-        """These versions are known after `step` updates."""
+        """Record that the teachers' `newest` versions have been announced by the student's `step`."""
         for name, version in newest.items():
             announced = self._announced.setdefault(name, {})
             announced.setdefault(version, step)
@@ -80,20 +81,21 @@ class OwnSnapshots:
                 del announced[next(iter(announced))]
 
     def note_move(self, name: str, peers: Collection[str]) -> None:
-        """The student has moved towards the teacher `name`, which shares its turn in the schedule with these `peers`.
+        """Record an averaging step with the teacher `name`. `peers` are the teachers in the same table of the schedule.
 
-        The mixing coefficients of one turn add up to at most 1. Those of several turns must not apply to one snapshot."""
+        The existing snapshots stay usable only for the other `peers`, because the mixing coefficients of one table sum to
+        at most 1, whereas those of several tables may exceed it."""
         outdated_for = self._teachers.difference(peers) | {name}
         for snapshot in self._snapshots.values():
             snapshot.outdated_for |= outdated_for
 
     def is_new(self, name: str, version: Version) -> bool:
-        """Whether this version of the teacher `name` has yet to be considered."""
+        """Whether this version of the teacher `name` is newer than the last one that was processed."""
         settled = self._settled.get(name)
         return settled is None or is_overtaken(settled, version)
 
     def settle(self, name: str, version: Version) -> None:
-        """Whatever has come of this version, only newer ones count from now on."""
+        """Ignore this checkpoint and older ones from now on, whether or not it was averaged."""
         self._settled[name] = version
         announced = self._announced.get(name, {})
         self._announced[name] = {known: at for known, at in announced.items() if is_overtaken(version, known)}
@@ -101,11 +103,12 @@ class OwnSnapshots:
     def find(
         self, name: str, version: Version, step: int, interval_steps: float, *, like_step: float
     ) -> ReferenceWeights | None:
-        """The origin for this version after `step` updates; None if it is too late.
+        """Return the origin for this version after `step` updates, or None if no usable snapshot is old enough.
 
-        At `like_step`, the student has the progress of that version. Its snapshot of that time is taken if the two sites
-        keep pace, and otherwise the one from when the version was announced."""
-        # If a newer version was known, this one could have been known too.
+        `like_step` is the step at which the student has the same progress as that version. If the two sites train at
+        about the same speed, the origin is the student's weights at `like_step`. Otherwise, it is its weights at the step
+        at which the version was announced."""
+        # The announcement of a newer version implies that this one existed by then.
         since = [
             at for known, at in self._announced.get(name, {}).items() if not is_overtaken(known, version)
         ]
@@ -129,7 +132,7 @@ class OwnSnapshots:
         return ReferenceWeights(weights_of(earlier), weights_of(later), (time - earlier) / (later - earlier))
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain data. Snapshots are left out: after a resume, the next ones will do."""
+        """Return the state as plain data. The snapshots are not saved, since a resumed run takes new ones."""
         return {
             "settled": {name: list(version) for name, version in self._settled.items()},
             "heard": {
@@ -139,7 +142,7 @@ class OwnSnapshots:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Continue from `saved`."""
+        """Restore the state that `state_dict` returned."""
         self._snapshots = {}
         self._settled = {name: Version(*version) for name, version in saved["settled"].items()}
         self._announced = {

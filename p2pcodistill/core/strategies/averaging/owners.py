@@ -22,7 +22,7 @@ from p2pcodistill.core.models.sharding import ignored_by_ddp
 from p2pcodistill.core.series.teachers import TeacherLayout
 
 _BUCKET_NUMBERS = 1 << 18
-"""Smaller tensors travel together."""
+"""Small tensors are broadcast together, in buckets of at most this many elements."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +36,10 @@ class TensorOwners:
 
     @classmethod
     def of(cls, part: ModelPart, ranks: Ranks, ignored: Iterable[str] = ()) -> TensorOwners:
-        """On all ranks. Whoever publishes a fragment also owns its weights, so that one snapshot serves for both.
+        """Assign the owners. All ranks have to call this. The rank that publishes a fragment also owns its weights, so
+        that one snapshot serves both publishing and averaging.
 
-        Some weights may be known as `ignored` from a wrapper that no longer exists."""
+        `ignored` names weights that an earlier DDP wrapper, which may no longer exist, was found to ignore."""
         if ranks.world_size == 1 or not ranks.min_max(_can_broadcast(part, ranks))[0]:
             return cls()
         state = part.read()
@@ -62,7 +63,8 @@ class TensorOwners:
         return owners
 
     def release_ignored(self, part: ModelPart) -> bool:
-        """On all ranks: take the owners from the weights that DDP ignores by now. Returns whether any had one."""
+        """Remove the owners of the weights that DDP now ignores, and return whether any had one. All ranks have to call
+        this."""
         if self.rank_of:
             self.ignored.update(ignored_by_ddp(part.module, self.rank_of, self.ranks))
         released = self.ignored & self.rank_of.keys()
@@ -71,18 +73,20 @@ class TensorOwners:
         return bool(released)
 
     def own(self, names: Iterable[str]) -> list[str]:
-        """Those of `names` on which this rank works."""
+        """Return the `names` that this rank processes: those that it owns, and those without an owner."""
         rank = self.ranks.rank
         return [name for name in names if self.rank_of.get(name, rank) == rank]
 
     def broadcast(self, tensors: Mapping[str, Tensor], names: Iterable[str]) -> None:
-        """On all ranks, with the same `names`: give these `tensors` their owners' values, in place."""
+        """Broadcast the named `tensors` from their owners, in place. All ranks have to call this with the same
+        `names`."""
         groups: dict[tuple[int, torch.dtype], dict[str, Tensor]] = {}
         for name in names:
             if name in self.rank_of:
                 groups.setdefault((self.rank_of[name], tensors[name].dtype), {})[name] = tensors[name]
         if groups:
-            self.ranks.barrier()  # NCCL's timeout would also run while another rank validates or saves
+            # Without this barrier, NCCL's timeout would already run while another rank still validates or saves.
+            self.ranks.barrier()
         for (owner, _), group in groups.items():
             for bucket in buckets(group, _BUCKET_NUMBERS):
                 self._broadcast_bucket([group[name] for name in bucket], owner)
@@ -90,7 +94,7 @@ class TensorOwners:
     def _broadcast_bucket(self, tensors: list[Tensor], owner: int) -> None:
         is_in_place = len(tensors) == 1 and tensors[0].is_contiguous()
         flat = tensors[0].view(-1) if is_in_place else torch.cat([each.reshape(-1) for each in tensors])
-        dist.broadcast(flat.view(torch.uint8), owner)  # backends know few dtypes
+        dist.broadcast(flat.view(torch.uint8), owner)  # as bytes, since backends support few dtypes
         if is_in_place:
             torch.autograd.graph.increment_version(tensors[0])
         elif owner != self.ranks.rank:
@@ -99,7 +103,8 @@ class TensorOwners:
 
 
 def buckets(tensors: Mapping[str, Tensor], max_numbers: int) -> Iterator[list[str]]:
-    """The names of all `tensors`, in lists of at most so many numbers. A larger tensor has a list of its own."""
+    """Split the names of the `tensors` into buckets of at most `max_numbers` elements. A larger tensor gets its own
+    bucket."""
     bucket: list[str] = []
     size = 0
     for name in sorted(tensors, key=lambda name: tensors[name].numel()):
@@ -113,8 +118,9 @@ def buckets(tensors: Mapping[str, Tensor], max_numbers: int) -> Iterator[list[st
 
 
 def _can_broadcast(part: ModelPart, ranks: Ranks) -> bool:
-    """Whether these are all ranks of the job, each has the whole model on one device, and the job's group connects those
-    devices. Gloo would take a GPU's weights through the host."""
+    """Whether the weights can be broadcast in the default process group. That requires that `ranks` spans the whole job,
+    that the model is unsharded and on one device, and that the group has a backend for that device. Gloo is ruled out for
+    GPUs, since it would copy the weights through the host."""
     if part.is_sharded or not dist.is_initialized() or ranks.world_size != dist.get_world_size():
         return False
     device, *others = {weight.device for weight in part.parameters().values()} or {torch.device("cpu")}

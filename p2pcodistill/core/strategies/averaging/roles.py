@@ -13,34 +13,34 @@ from p2pcodistill.core.telemetry.training_events import TeachersIdle
 from p2pcodistill.core.words import named
 
 _RETRY_STEPS = 50
-"""After so many steps, a teacher that had no room is tried again: other processes may have left the GPU."""
+"""If a teacher did not fit into device memory, retry after this many steps: other processes may have freed some."""
 
 
 class TeacherRoles:
     """Marks the teachers in the bank of `context` that are used for distillation, and allocates their device memory. All
     ranks make the same calls."""
 
-    def __init__(self, context: Context, trials: AveragingSteps) -> None:
-        self._context, self._bank, self._trials = context, context.teachers, trials
+    def __init__(self, context: Context, averaging: AveragingSteps) -> None:
+        self._context, self._bank, self._averaging = context, context.teachers, averaging
         self._retry_steps: dict[str, int] = {}
-        self._told: dict[str, str] = {}
+        self._reported: dict[str, str] = {}
         for name, teacher in self._bank.teachers.items():
             teacher.teaches = not self._bank.is_like_student(name)
 
     def assign(self, step: int, *, is_training: bool) -> None:
-        """After each round. Once training is over, nobody begins to teach."""
+        """Update the roles after each synchronisation of the ranks. After training, no further teacher is activated."""
         reasons: dict[str, str] = {}
         for name in self._bank.versions:
             teacher, why = self._bank.teachers[name], self._why_idle(name, step)
-            if not (why or teacher.teaches) and is_training and not self._find_room(name, step):
+            if not (why or teacher.teaches) and is_training and not self._allocate_on_device(name, step):
                 why = "memory"
             teacher.teaches = not why and (is_training or teacher.teaches)
             reasons |= {name: why} if why else {}
-        if reasons != self._told:
-            self._told = reasons
+        if reasons != self._reported:
+            self._reported = reasons
             self._context.report(TeachersIdle(step, reasons))
 
-    def _find_room(self, name: str, step: int) -> bool:
+    def _allocate_on_device(self, name: str, step: int) -> bool:
         if self._bank.bring_to_device(name):
             self._context.warn.withdraw(f"room for {name}")
             return True
@@ -53,13 +53,13 @@ class TeacherRoles:
         return False
 
     def _why_idle(self, name: str, step: int) -> str:
-        """See `TeachersIdle`; empty if the loaded teacher is to teach."""
+        """Return why this loaded teacher is not used for distillation (see `TeachersIdle`), or "" if it is used."""
         is_averaged, is_wanted = (
             self._bank.teachers[name].is_averaged,
             self._context.gate.judges_all_everywhere,
         )
         if is_averaged and not is_wanted:
             return "averaged"
-        if not is_wanted and self._trials.may_soon_share_start(name, step):
+        if not is_wanted and self._averaging.may_soon_share_start(name, step):
             return "adoption"
         return "memory" if step < self._retry_steps.get(name, 0) else ""

@@ -4,9 +4,9 @@
     after that:            average only if that lowers the validation loss
 
 Validation is short-sighted: an averaging step first raises the loss, and most of all with the neighbour from which there
-is most to learn. So validation only decides once too little of the run is left to recover. That last part fits the model
-to the site's own data. Validation also decides on the last weights of a neighbour that has rolled back to an earlier
-epoch, such as its best one.
+is most to learn. So the validation loss is only used once too little of the run is left to recover. That last part fits
+the model to the site's own data. The final weights of a neighbour that has rolled back to an earlier epoch, such as its
+best one, are validated too.
 
 A neighbour whose initial weights are only similar to the site's may be a *newcomer*, which starts from the base model
 that this site has already trained further. Full averaging would pull the site back to that base. So such a neighbour is
@@ -20,16 +20,18 @@ from __future__ import annotations
 from enum import Enum, auto
 
 FULL_MEANS_UNTIL = 0.7
-"""A fraction of the run."""
+"""Before this fraction of the run, averaging steps are normally applied without validation."""
 YOUNG_UNTIL = 0.2
-"""Up to this fraction of its run, a site gives up what it has learnt for a common start."""
+"""Up to this fraction of its run, a site may adopt weights that are worse than its own, so that all sites share one
+initialisation."""
 MIN_PROBATION = 3
-"""Checkpoints. If only one of two sites took its means by rule at once, that one would lose all that it came with."""
+"""The minimum number of checkpoints on probation. If only one of two sites averaged unconditionally from the beginning,
+it would lose what its initial weights had learnt."""
 
 
 class Action(Enum):
     """What a site does with a neighbour's checkpoint. To *adopt* is to replace its own weights with the neighbour's. To
-    *probe* is to validate a short step towards them. A site without a validation lets the *gate* decide instead, which
+    *probe* is to validate a short step towards them. A site without validation data uses the *gate* instead, which
     rejects a neighbour whose loss exceeds the site's by more than a margin."""
 
     AVERAGE = auto()
@@ -74,5 +76,5 @@ def decide(
 
 
 def probe_share(probation: int) -> float:
-    """The fraction of the usual mixing coefficient that a probe validates, after `probation` checkpoints on probation."""
+    """Return the factor by which a probe scales the mixing coefficient, after `probation` checkpoints on probation."""
     return 0.5 ** min(probation, 4)

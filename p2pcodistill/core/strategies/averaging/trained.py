@@ -1,8 +1,8 @@
 """Determines which tensors a site is currently training, by the rule of `models.updates`. Averaging leaves all others
 unchanged.
 
-There are many ways to freeze a weight, so this also looks at what happens to its values. A layer that is unfrozen later
-joins in.
+There are many ways to freeze a parameter, so this module also checks whether its values change. A layer that is unfrozen
+later is averaged from then on.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from p2pcodistill.core.telemetry.training_events import TensorsLeftOut
 from p2pcodistill.core.words import some_of
 
 FIRST_STEPS = 10
-"""For so long, a trained parameter may not have moved yet, as in a warm-up or behind a layer of zeros."""
+"""During this many first steps, a trained parameter may still be unchanged, as in a learning rate warm-up or behind a
+zero-initialised layer."""
 
 
 class TrainedTensors:
@@ -48,18 +49,19 @@ class TrainedTensors:
         self._known = {name for name, each in state.tensors.items() if each.is_floating_point()}  # at `join`
         self._first_step: int | None = None
         self._checksums: dict[str, int] = {}
-        self._unread: list[
-            tuple[list[str], Tensor, bool]
-        ] = []  # newer ones, and whether a change was training
-        self._changed: set[str] = set()  # since the last look
+        # Checksums that have not been read from the device yet, with their names and whether a change counts as training.
+        self._unread: list[tuple[list[str], Tensor, bool]] = []
+        self._changed: set[str] = set()  # since the last `look`
         self._changes = UpdateRecency()
         self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
-        self._steady: set[str] | None = None  # those of them that need no gradient for that
+        # The tensors that count as trained because they change in consecutive updates, such as a codebook.
+        self._steady: set[str] | None = None
         self._saved: set[str] = set()
-        self._told: set[str] | None = None
+        self._reported: set[str] | None = None
 
     def after_update(self, step: int) -> None:
-        """Call this after every update. What a script has loaded or set before its first one is no training."""
+        """Call this after every update. Values that a script loads or sets before the first update do not count as
+        training."""
         self._updates.after_update()
         if self._first_step is None:
             self._first_step = step
@@ -72,10 +74,11 @@ class TrainedTensors:
             self._checksums = dict(zip(names, sums.tolist(), strict=True))
 
     def look(self) -> None:
-        """Decide anew. If no weight has changed, as at a learning rate of zero, the last result stands."""
+        """Update the set of trained tensors. If no parameter has changed, as at a learning rate of zero, the parameters
+        in the set remain there."""
         state = self._state()
-        self._renew(state, self._checksums, is_training=True)
-        self._read()
+        self._update_checksums(state, self._checksums, is_training=True)
+        self._read_checksums()
         changed, self._changed = self._on_any_rank(self._changed, state), set()
         weights = self._with_gradient() or {*self._part.parameters()}  # a script may never call `backward`
         learnt = changed & (weights | self._updates.statistics)
@@ -88,8 +91,9 @@ class TrainedTensors:
             self._trained |= learnt
         self._take_steady()
         self._updates.watch((self._buffers & state.keys()) | (changed - learnt) | (self._steady or set()))
-        if self._told is None and self._updates.count >= FIRST_STEPS:
-            self._tell(but=self._with_gradient())  # these may only rest, as a generator does
+        if self._reported is None and self._updates.count >= FIRST_STEPS:
+            # Parameters that have had a gradient may only be paused, like a GAN's generator, so do not report them yet.
+            self._report_excluded(but=self._with_gradient())
 
     def _take_steady(self) -> None:
         if (found := self._updates.take_steady()) is not None:
@@ -101,7 +105,7 @@ class TrainedTensors:
         return self._on_any_rank(self._updates.with_gradient, self._part.parameters())
 
     def names(self) -> list[str]:
-        """The trained tensors. Until the second update, none is known."""
+        """Return the names of the trained tensors. They are not known before the second update."""
         with self._part.opened():
             if self._trained <= self._buffers | self._updates.statistics:
                 self.look()
@@ -115,7 +119,8 @@ class TrainedTensors:
         return [name for name in floats if name in self._trained and name not in frozen]
 
     def last_names(self) -> list[str]:
-        """After the last update. A script may have loaded a moving average by now, which rounds even its frozen weights."""
+        """Return the names of the trained tensors after the last update. Changes since the last check add no name: the
+        script may have loaded an EMA by now, whose rounding errors change even frozen parameters."""
         known = {*self.names()}
         if self._trained.isdisjoint(self._part.parameters()):  # a resumed run may have made a single update
             self._trained |= self._saved & self._with_gradient()
@@ -123,28 +128,29 @@ class TrainedTensors:
         self.look()
         self._trained &= known
         if self._steady is not None:
-            self._tell()
+            self._report_excluded()
         return self.names()
 
     def names_ever_trained(self) -> set[str]:
-        """The `last_names`, and the weights that have had a gradient. These may be frozen by now, or never move, as a bias
-        before batch norm."""
+        """Return the `last_names`, and all parameters that have had a gradient. Those may be frozen by now, or may never
+        change, like a bias before batch norm."""
         return {*self.last_names(), *self._with_gradient()}
 
-    def _tell(self, but: Collection[str] = ()) -> None:
-        """Name each tensor once: early in a launch, or at its end if it has had a gradient."""
+    def _report_excluded(self, but: Collection[str] = ()) -> None:
+        """Report each excluded tensor once: early in a launch, or at its end if the tensor has had a gradient."""
         present = floats_of(self._part)
         floats, trained = present.keys() & self._known, {*self._names(present)}
         if trained <= self._buffers | self._updates.statistics:
             return
-        statistics, told = floats & self._updates.statistics, self._told or set()
-        untrained, local = floats - trained.union(but, statistics, told), self._part.local - told
-        self._told = told | untrained | local | statistics
-        if self._told != told:
-            self._report(TensorsLeftOut(some_of(untrained), some_of(local), bool(statistics - told)))
+        statistics, reported = floats & self._updates.statistics, self._reported or set()
+        untrained, local = floats - trained.union(but, statistics, reported), self._part.local - reported
+        self._reported = reported | untrained | local | statistics
+        if self._reported != reported:
+            self._report(TensorsLeftOut(some_of(untrained), some_of(local), bool(statistics - reported)))
 
     def names_to_adopt(self, step: int, optimizers: Optimizers) -> list[str]:
-        """Those of `names` and, in the `FIRST_STEPS` of a launch, the parameters that are about to move."""
+        """Return the tensors that an adoption replaces: the `names` and, during the `FIRST_STEPS` of a launch, the
+        optimizers' parameters that have had a gradient, even if they have not changed yet."""
         names, weights = {*self.names()}, self._part.parameters()
         if self._first_step is not None and step < self._first_step + FIRST_STEPS:
             groups = [
@@ -156,25 +162,29 @@ class TrainedTensors:
         return [name for name in floats_of(self._part) if name in names]
 
     def note_training(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
-        """Whatever has happened to these tensors of `state` so far was training. Call it before averaging changes them."""
-        self._renew(state, {*names} - self._changed, is_training=True)
+        """Count all changes of these tensors of `state` so far as training. Call this before an averaging step modifies
+        them."""
+        self._update_checksums(state, {*names} - self._changed, is_training=True)
 
     def note_move(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
-        """Averaging has just changed these tensors of `state`, which is no training."""
-        # The others count as trained until the next look anyway.
-        self._renew(state, {*names} - self._changed, is_training=False)
+        """Record that an averaging step has just modified these tensors of `state`, which does not count as training."""
+        # Tensors in `_changed` count as trained at the next `look` anyway.
+        self._update_checksums(state, {*names} - self._changed, is_training=False)
         self._updates.after_write()
 
-    def _renew(self, state: Mapping[str, Tensor], names: Collection[str], *, is_training: bool) -> None:
-        """Take these checksums anew. On a GPU, they stay there until the next `look`, which waits once for all."""
+    def _update_checksums(
+        self, state: Mapping[str, Tensor], names: Collection[str], *, is_training: bool
+    ) -> None:
+        """Recompute the checksums of these tensors. On a GPU, they stay on the device until the next `look`, which reads
+        all of them with one synchronisation."""
         known, sums = checksums(
             {name: state[name] for name in names if name in self._checksums and name in state}
         )
         self._unread += [(known, sums, is_training)] if known else []
         if known and sums.is_cpu:
-            self._read()
+            self._read_checksums()
 
-    def _read(self) -> None:
+    def _read_checksums(self) -> None:
         unread, self._unread = self._unread, []
         found = iter(
             torch.cat([sums.to(unread[0][1].device) for _, sums, _ in unread]).tolist() if unread else ()
@@ -185,7 +195,8 @@ class TrainedTensors:
             self._checksums |= now
 
     def _state(self) -> dict[str, Tensor]:
-        """With the local parameters: if only these change, the others are no longer trained."""
+        """Return the floating-point tensors, including the local parameters. If only those change, the exchanged
+        parameters are no longer being trained."""
         with self._part.opened():
             weights = self._part.parameters() if self._part.local else {}
             local = {name: to_local(weights[name]).data for name in self._part.local & weights.keys()}
@@ -205,11 +216,11 @@ class TrainedTensors:
         return {name for name, count in zip(names, counts.tolist(), strict=True) if count}
 
     def state_dict(self) -> dict[str, Any]:
-        """For a launch that only has to finish."""
+        """Return the names of the trained tensors, which a resumed run needs if it has no updates left to observe."""
         return {"trained": sorted(self._trained)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`, whose weights the script loads."""
+        """Restore the state that `state_dict` returned. The script loads the weights itself."""
         if "trained" in state:
             self._trained, self._saved = {*state["trained"]}, {*state["trained"]}
         self._first_step, self._checksums, self._changed, self._changes = None, {}, set(), UpdateRecency()

@@ -29,41 +29,44 @@ class AveragingValidator:
     """Evaluates averaging steps with the `Validator` of `context`. All ranks have to make the same calls."""
 
     def __init__(self, context: Context, backup: WeightBackup) -> None:
-        self._judge, self._student, self._backup = context.judge, context.teachers.student, backup
+        self._validator, self._student, self._backup = context.judge, context.teachers.student, backup
         self.statistics = BatchNormRecalibration(context)
 
     @property
     def is_available(self) -> bool:
         """Whether the site has a validation that gives a loss."""
-        self._judge.directions.confirm_function()
-        return self._judge.is_available
+        self._validator.directions.confirm_function()
+        return self._validator.is_available
 
     def own_loss(self) -> float | None:
-        """The loss of the student as it is; None if the site cannot measure it."""
-        if not self._judge.is_available:
+        """Return the validation loss of the student's current weights, or None if the site cannot compute a finite
+        one."""
+        if not self._validator.is_available:
             return None
-        with self._judge.asking(None), self.statistics.measured():
-            loss = self._judge.loss()
+        with self._validator.asking(None), self.statistics.measured():
+            loss = self._validator.loss()
         return loss if math.isfinite(loss) else None
 
     def losses(self, move: AveragingUpdate, purpose: Purpose | None) -> tuple[float, float] | None:
-        """The loss with the move, which may be NaN, and without it. The student's own weights wait in the backup.
+        """Return the validation loss with the averaging step `move`, which may be NaN, and the loss without it. The
+        student's weights are backed up first, and restored afterwards.
 
-        None if the validation cannot measure it, as when it reads a moving average in place of the student."""
-        with self._judge.asking(purpose):
+        Returns None if the validation cannot measure the step's effect, for example if it evaluates an EMA instead of the
+        student."""
+        with self._validator.asking(purpose):
             with self._opened() as state:
                 self._backup.take(state, move.theirs)
             try:
                 with self._opened() as state:
                     move.assign_origin(state)
                 with self.statistics.measured():
-                    own_loss = self._judge.loss()
-                if not (math.isfinite(own_loss) and self._judge.is_available):
+                    own_loss = self._validator.loss()
+                if not (math.isfinite(own_loss) and self._validator.is_available):
                     return None
                 with self._opened() as state:
                     replace(move, origin=ReferenceWeights()).add_to(state)
                 with self.statistics.measured():
-                    loss = self._judge.candidate_loss()
+                    loss = self._validator.candidate_loss()
             finally:
                 with self._opened() as state:
                     self._backup.restore(state)

@@ -1,7 +1,7 @@
 """Compares the student's predictions with those of its teachers: the distillation loss psi.
 
-Everything that distils goes through this class: training batches, further inputs, the dry run and the frozen teachers
-of a global model. They only differ in the inputs and the teachers that they bring.
+All distillation uses `TeacherComparison`: on training batches, on further inputs, in the dry run, and from the frozen
+teachers of a global model. These only differ in their inputs and teachers.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from p2pcodistill.core.strategies.distillation.teacher_batch import BATCH_NOT_FI
 from p2pcodistill.errors import ConfigError
 
 _COPY = ""
-"""A name that no site has."""
+"""The teacher name for a copy of the student. No site can have this name."""
 
 
 class TeacherComparison:
-    """A `custom_loss` replaces the configured one. If it `skips_padding`, targets of -100 stand for a missing mask."""
+    """Computes the distillation loss. A `custom_loss` replaces the configured one. With `skips_padding`, a batch without
+    a mask ignores the positions whose target is -100."""
 
     def __init__(
         self, context: Context, custom_loss: TeacherLoss | None = None, *, skips_padding: bool = False
@@ -38,23 +39,26 @@ class TeacherComparison:
         self._layout = LoopLayout(context)
 
     def spread_mask(self, batch: Batch) -> Batch:
-        """The `batch`, with a mask that has the axes of its logits. Raises ValueError if it has the wrong shape."""
+        """Return the `batch` with its mask expanded to the axes of the logits. Raises ValueError if the mask has the
+        wrong shape."""
         mask = batch.mask
         return batch if mask is None else batch._replace(mask=self._gate.outputs.spread(mask, batch.logits))
 
     def whole(self, batch: Batch) -> TeacherBatch:
-        """All examples of a `batch` as the script has passed it."""
+        """Convert a `batch` that the script has passed to a `TeacherBatch` with all of its examples."""
         return TeacherBatch.of(self.spread_mask(batch._replace(logits=self._gate.comparable(batch.logits))))
 
     def align(self, name: str, outputs: Any, batch: TeacherBatch) -> Tensor:
-        """The prediction of the model `name`: its `outputs`, in the form of the student's logits."""
+        """Convert the `outputs` of the model `name` to the form of the student's logits, by applying the training loop's
+        rearrangement, post-processing and mask."""
         if self._gate.outputs.kind == "none":
             outputs = self._one_tensor(outputs, batch.logits)
         if batch.traced is not None and isinstance(batch.traced.logits, Tensor):
             outputs = gather_like(outputs, batch.logits)
             is_cut = batch.traced.logits.shape != batch.logits.shape
             if (rearrangement := self._layout.find(outputs, batch.traced, is_cut=is_cut)) is None:
-                return batch.logits.detach()  # the student's own prediction teaches it nothing
+                # The layout is not known yet. Using the student's own prediction as the target gives no gradient.
+                return batch.logits.detach()
             if is_cut and rearrangement.source_axis(0) % outputs.ndim:
                 raise ConfigError(BATCH_NOT_FIRST)
             outputs = rearrangement(outputs)
@@ -64,8 +68,8 @@ class TeacherComparison:
         return zero_outside(batch.mask, theirs) if theirs.shape == batch.logits.shape else theirs
 
     def _one_tensor(self, outputs: Any, logits: Tensor) -> Any:
-        """Outputs that are not distilled may be anything. The gate needs the part that its criterion takes, or else only
-        a tensor that is finite if they are."""
+        """Reduce outputs that are not distilled, and may have any structure, to one tensor for the gate. That is the part
+        that its criterion takes, or else the maximum of all outputs, which shows whether they are finite."""
         if self._gate.criterion is not None or not isinstance(logits, Tensor):
             return part_of_shape(outputs, logits.shape)
         tops = [
@@ -79,7 +83,8 @@ class TeacherComparison:
         predictions: Mapping[str, Tensor | GatedPrediction],
         shares: Mapping[str, float],
     ) -> Tensor:
-        """psi(the mean of the teachers' predictions by their `shares`, the student's prediction).
+        """Return the distillation loss between the student's prediction and the mean of the teachers' predictions,
+        weighted by their `shares`.
 
         A teacher is left out if its prediction is not finite, or if the gate has excluded it from this batch.
         """
@@ -111,15 +116,15 @@ class TeacherComparison:
         return psi * has_any
 
     def dry_run(self, batch: TeacherBatch, prediction: Tensor) -> None:
-        """Compute psi and its gradient for nothing, so that their memory is not missing only after burn-in. No weight gets
-        a gradient, not even one of a custom loss."""
+        """Compute psi and its gradient, and discard both, so that an out-of-memory error occurs now and not after
+        burn-in. No parameter's `.grad` is changed, not even that of a custom loss."""
         leaf = batch.logits.detach().requires_grad_()
         psi = self.psi(batch._replace(logits=leaf, uncut=None), {_COPY: prediction}, {_COPY: 1.0})
         if psi.requires_grad:
             torch.autograd.grad(psi, graph_output(leaf), allow_unused=True)
 
     def predict(self, copy: nn.Module, batch: Batch, state: State) -> tuple[TeacherBatch, Tensor, State]:
-        """Run a `copy` of the student that is not in the teacher bank on all of a training batch. Returns that batch, the
+        """Run a `copy` of the student that is not in the teacher bank on a whole training batch. Returns that batch, the
         prediction and the copy's next recurrent state."""
         with torch.no_grad():
             outputs, state = self._context.forward(copy, batch.inputs, state)
@@ -127,6 +132,6 @@ class TeacherComparison:
         return whole, self.align(_COPY, outputs, whole), state
 
     def psi_of_copy(self, copy: nn.Module, batch: Batch, state: State) -> tuple[Tensor, State]:
-        """psi with such a `copy` as the only teacher, and its next recurrent state."""
+        """Return psi with such a `copy` as the only teacher, and the copy's next recurrent state."""
         whole, prediction, state = self.predict(copy, batch, state)
         return self.psi(whole, {_COPY: prediction}, {_COPY: 1.0}), state

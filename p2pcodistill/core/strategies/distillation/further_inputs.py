@@ -34,10 +34,11 @@ class FurtherInputs:
     def __init__(self, context: Context, selection: TeacherSelection, comparison: TeacherComparison) -> None:
         self._context, self._selection, self._comparison = context, selection, comparison
         self._step = 0
-        self._has_run = self._knows_wrapper = False
+        self._has_run = self._has_inspected_wrapper = False
         self._ddp: DistributedDataParallel | None = None
-        self._output: weakref.ref[Tensor] | None = None  # of the script's own pass
-        self._losses: list[Tensor] = []  # of the further passes since, if DDP has to know them
+        self._output: weakref.ref[Tensor] | None = None  # the output of the script's own forward pass
+        # The losses of the further forward passes since then, if DDP's reducer needs them.
+        self._losses: list[Tensor] = []
 
     def note_batch(self, batch: Batch, step: int) -> None:
         """Call this with each training batch, before the other methods."""
@@ -45,7 +46,7 @@ class FurtherInputs:
         self._step, self._losses = step, []
 
     def loss(self, inputs: Any, teachers: Teachers | None, mask: Tensor | None) -> Tensor | None:
-        """See `Context.distil`. None stands for 0."""
+        """Implements `Context.distil`, but returns None instead of a loss of 0."""
         bank = self._context.teachers
         if bank.student.module is not self._context.model:
             raise ConfigError(
@@ -59,12 +60,12 @@ class FurtherInputs:
             return weight * self.psi(inputs, shares, self._forward_like_loop, mask)
         if not (is_first and bank.teachers):
             return None
-        with same_random_numbers(bank.device):  # a dry run, so that nothing fails only after burn-in
+        with same_random_numbers(bank.device):  # a dry run, so that errors show before burn-in ends
             shares = dict.fromkeys(bank.kinds, 1 / len(bank.kinds))
             return 0.0 * self.psi(inputs, shares, self._forward_like_loop, mask)
 
     def _named(self, teachers: Teachers) -> TeacherWeights:
-        """Those of the `teachers` that are loaded and not expired."""
+        """Return the weights of the named `teachers` that are loaded and not expired."""
         if isinstance(teachers, str):
             raise ConfigError(f"teachers= takes a list of names: write teachers=[{teachers!r}]")
         context = self._context
@@ -83,7 +84,7 @@ class FurtherInputs:
         return TeacherWeights(total, {name: weight / total for name, weight in weights.items()})
 
     def _forward_like_loop(self, model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
-        """The script's `forward`, and what the loop does to the outputs of any batch, such as a temperature."""
+        """Call the script's `forward`, and apply the loop's batch-independent post-processing, such as a temperature."""
         gate, (logits, state) = self._context.gate, self._context.forward(model, inputs, state)
         if isinstance(logits, Tensor):
             logits = gate.like_loop(gate.rearrangement.for_all_examples()(full_tensor(logits)))
@@ -104,19 +105,20 @@ class FurtherInputs:
         if not loss.requires_grad:
             return loss
         model, output = self._context.model, None if self._output is None else self._output()
-        if output is not None and not self._knows_wrapper:
+        if output is not None and not self._has_inspected_wrapper:
             _refuse_reentrant_ddp(loss, model)
-            self._ddp, self._knows_wrapper = _ddp_that_finds_unused(output), True
-        # That flag is false under `no_sync`.
+            self._ddp, self._has_inspected_wrapper = _ddp_that_finds_unused(output), True
+        # `require_forward_param_sync` is False under `no_sync`.
         if output is not None and self._ddp is not None and self._ddp.require_forward_param_sync:
-            # These inputs may use weights that DDP has found unused by the batch, such as experts.
+            # These inputs may use parameters that DDP has marked as unused in the training batch, such as other experts.
             self._losses.append(loss)
             self._ddp.reducer.prepare_for_backward([output, *self._losses])
         return with_own_backward(loss, model)
 
 
 def _ddp_that_finds_unused(output: Tensor) -> DistributedDataParallel | None:
-    """The wrapper with `find_unused_parameters` that has returned `output`. All its outputs pass one function."""
+    """Return the DDP wrapper with `find_unused_parameters` that produced `output`, if any. All outputs of such a wrapper
+    pass through one autograd function, which holds a reference to it."""
     for function in autograd_nodes_between(output, []):
         if hasattr(function, "ddp_weakref") and not function.ddp_weakref().static_graph:
             wrapper: DistributedDataParallel = function.ddp_weakref()

@@ -1,10 +1,11 @@
 """Finds the rearrangement that the training loop applies to the model's outputs, such as `.view(-1, classes)` or
 `.transpose(0, 1)`, so that the teachers' outputs get the same.
 
-It is the tail of the student's autograd graph that begins at the shape of the teacher's outputs (`models.rearrangement`).
-If two axes are equally long, several tails may begin there, since the model may have transposed them itself. The graph of
-the model alone then shows which permutations are its own. For that, the student runs once more. A student that cannot
-run between its two passes, such as a sharded one, gets a hook for its next pass instead.
+The rearrangement is the *tail* of the student's autograd graph: its last operations, from a tensor with the shape of the
+teacher's outputs onwards (`models.rearrangement`). If two axes have the same size, several tails may match, since the
+model may have transposed these axes itself. To see which permutations belong to the model, the student then runs an extra
+forward pass. A student that cannot run between its forward and backward pass, such as a sharded one, gets a forward hook
+for its next pass instead.
 
 `checks.same_batch` stops the run if the values show a transposition that this module has missed.
 """
@@ -33,16 +34,15 @@ class LoopLayout:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._num_permutations: dict[
-            Hashable, int
-        ] = {}  # by kind of graph: how many of its permutations are the loop's
-        self._hook: tuple[RemovableHandle, weakref.ref[Tensor]] | None = (
-            None  # with the logits of the batch that set it
-        )
+        # For each kind of graph, how many of its permutations belong to the training loop.
+        self._num_permutations: dict[Hashable, int] = {}
+        # The forward hook, and the logits of the batch at which it was registered.
+        self._hook: tuple[RemovableHandle, weakref.ref[Tensor]] | None = None
 
     def find(self, theirs: Tensor, batch: Batch, *, is_cut: bool) -> Rearrangement | None:
-        """That for a teacher's outputs on the `batch`, or on its first examples if it `is_cut`. It changes nothing if no
-        tail fits, and is None if only the student's next pass can show it."""
+        """Return the rearrangement for a teacher's outputs `theirs` on the `batch`, or on its first examples if it
+        `is_cut`. The result is the identity if no tail matches, and None if it is only known after the student's next
+        forward pass."""
         tails = [*rearrangements_of(batch.logits)]
         fitting = {
             len(tail.permutations): tail  # the shortest, since further reshapes would change nothing
@@ -58,12 +58,12 @@ class LoopLayout:
         if kind in self._num_permutations:
             return self._settle(kind, fitting, self._num_permutations[kind])
         if (outputs := self._run_student(batch)) is not None:
-            return self._settle(kind, fitting, _count_of_loop(permutations, outputs))
+            return self._settle(kind, fitting, _count_loop_permutations(permutations, outputs))
         if self._hook is None and self._can_hook:
             self._hook_next_pass(kind, fitting, permutations, batch.logits)
         if self._hook is not None and self._hook[1]() is batch.logits:
             return None
-        self._remove_hook()  # it has not been called, as in compiled code
+        self._remove_hook()  # the hook was never called, which happens in compiled code
         return self._settle(kind, fitting, min(fitting))
 
     def _settle(self, kind: Hashable, fitting: Mapping[int, Rearrangement], count: int) -> Rearrangement:
@@ -72,11 +72,12 @@ class LoopLayout:
         return found
 
     def _run_student(self, batch: Batch) -> Tensor | None:
-        """What `forward` returns for the student, with its graph. In eval mode, an unsharded model makes no collective."""
+        """Run `forward` on the student, and return its outputs with their autograd graph, or None if that is not
+        possible. It runs in eval mode, in which an unsharded model makes no collective calls."""
         context, outputs = self._context, None
         if context.teachers.student.can_run_before_backward:
             with (
-                contextlib.suppress(Exception),  # the script's `forward` need only work on teachers
+                contextlib.suppress(Exception),  # the script's `forward` may fail on the student
                 same_random_numbers(context.teachers.device),
                 compiler_stance("force_eager"),
                 isolated_eval(context.model, keeps_hooks=False),
@@ -87,7 +88,8 @@ class LoopLayout:
 
     @property
     def _can_hook(self) -> bool:
-        """A hook would not see what the script's own `forward` does to the outputs, and TorchScript takes none."""
+        """Whether a forward hook can be used. It would miss what a custom `forward=` does to the outputs, and TorchScript
+        modules do not support hooks."""
         context = self._context
         return context.forward is forward_stateless and not isinstance(context.model, torch.jit.ScriptModule)
 
@@ -106,7 +108,7 @@ class LoopLayout:
             parts = returned.get("logits", returned) if isinstance(returned, Mapping) else returned
             if outputs := [each for each in all_tensors(parts) if each.ndim == num_axes]:
                 self._remove_hook()
-                self._settle(kind, fitting, _count_of_loop(permutations, outputs[0]))
+                self._settle(kind, fitting, _count_loop_permutations(permutations, outputs[0]))
 
         self._hook = add_forward_hook(self._context.model, hook), weakref.ref(logits)
 
@@ -116,17 +118,17 @@ class LoopLayout:
         self._hook = None
 
 
-def _count_of_loop(permutations: Sequence[Permute], outputs: Tensor) -> int:
-    """How many of the `permutations` behind the logits follow the model's `outputs`. Compiled code may have hidden the
-    first ones of the model."""
+def _count_loop_permutations(permutations: Sequence[Permute], outputs: Tensor) -> int:
+    """Return how many of the `permutations` in the logits' graph come after the model's `outputs`, and so belong to the
+    training loop. Compiled code may hide the model's first permutations from that graph."""
     *_, of_model = (tail.permutations for tail in rearrangements_of(outputs))
     shown = (of_model[start:] for start in range(len(of_model) + 1))
     return len(permutations) - next(len(own) for own in shown if own == tuple(permutations[: len(own)]))
 
 
 def suggested_forward(theirs: torch.Size, own: torch.Size) -> str:
-    """For a message: a `forward=` that would turn outputs of the shape `theirs` into logits of the shape `own`, if there
-    is an obvious one."""
+    """Return the code of a `forward=` that turns outputs of the shape `theirs` into logits of the shape `own`, for use in
+    an error message. It is empty if there is no obvious conversion."""
     if sorted(theirs) == sorted(own):
         left = [*range(len(theirs))]
         axes = [left.pop([theirs[axis] for axis in left].index(length)) for length in own]
@@ -137,5 +139,5 @@ def suggested_forward(theirs: torch.Size, own: torch.Size) -> str:
 
 
 def forward_with(change: str) -> str:
-    """For a message: the code of a `forward=` that calls these methods on the model's outputs."""
+    """Return the code of a `forward=` that appends the method calls in `change` to the model's outputs, for a message."""
     return f"forward=lambda model, inputs, state: (model(inputs){change}, None)"

@@ -31,7 +31,7 @@ class BatchMonitor:
         if self._fit is None:
             return
         self._fit.note_batch(batch)
-        if self.wants_batch(step):  # all ranks gather, also one whose batch has no targets
+        if self.wants_batch(step):  # gather on all ranks, even if a batch has no targets
             with torch.no_grad():
                 batch = batch._replace(logits=self._gate.comparable(batch.logits))
             if (labels := self.labels(batch)) is not None:
@@ -40,7 +40,7 @@ class BatchMonitor:
     def measure_teachers(
         self, batch: TeacherBatch, predictions: dict[str, Tensor], step: int
     ) -> dict[str, GatedPrediction]:
-        """Returns each prediction with a flag that says whether this batch may use it. Empties `predictions`."""
+        """Return each prediction with a flag for whether it may be used for this batch. This empties `predictions`."""
         if self._fit is not None and predictions:
             self._fit.probe(Batch(*batch[:4]), predictions, step, batch.postprocessing)
         return self._gate.watch(batch.logits, predictions, batch.targets, batch.mask)
@@ -53,5 +53,5 @@ class BatchMonitor:
         except ValueError:
             return None
         if outputs.kind is None and self._gate.compares_numbers and labels.is_floating_point():
-            return None  # they need not be distributions
+            return None  # such targets need not be probability distributions
         return labels.to(batch.logits.device, non_blocking=labels.is_cpu)

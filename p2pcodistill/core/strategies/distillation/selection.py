@@ -53,11 +53,11 @@ class TeacherSelection:
         return TeacherWeights(weight * factor, shares)
 
     def shares(self, step: int) -> dict[str, float]:
-        """The shares in the mean over the round-robin, regardless of burn-in."""
+        """Return the teachers' shares of the target, averaged over the round-robin and ignoring burn-in."""
         return self._weigh(self._eligible(step)).shares
 
     def coefficients(self, step: int) -> dict[str, float]:
-        """Each teacher's coefficient in the loss, in the mean over the round-robin."""
+        """Return each teacher's coefficient in the loss, averaged over the round-robin."""
         factor, shares = self._weigh(self._eligible(step))
         return {name: self._ramped_weight(step) * factor * share for name, share in shares.items()}
 
@@ -78,8 +78,8 @@ class TeacherSelection:
         return self._ramped_weight(step) > 0
 
     def burn_in_steps(self, step: int) -> int:
-        """The number of steps before distillation begins. With a clearly better teacher, that may be before the site
-        itself publishes."""
+        """The number of steps before distillation begins. With a clearly better teacher, distillation may begin before
+        the site's first exchange."""
         planned = self._context.burn_in_steps(step)
         first_step = None if self._fit is None else self._fit.student.first_step
         return planned if first_step is None else min(first_step, planned)
@@ -91,7 +91,7 @@ class TeacherSelection:
 
     @property
     def _is_deferred(self) -> bool:
-        """Whether the fit holds all teachers back, because the student does not overfit yet."""
+        """Whether distillation is deferred for all teachers, because the student does not overfit yet."""
         return self._fit is not None and self._fit.student.is_waiting
 
     @property
@@ -115,7 +115,8 @@ class TeacherSelection:
         }
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
-        """The fitted weights that are above 0; without a fit, `eligible` itself."""
+        """Return the `eligible` teachers whose fitted weight is above 0, with those weights. Without fitted weights,
+        return `eligible` itself."""
         if self._is_deferred:
             return {}
         if self._fit is None or not self._fit.weights:

@@ -55,7 +55,7 @@ class Distillation(TeachingStrategy):
         weight, shares = self.selection.weights(step)  # which teachers
         examples, junction = self._examples(batch, is_balanced=bool(shares))  # on which inputs
         predictions = self._monitor.measure_teachers(examples, self._predict(running, examples), step)
-        if not shares:  # those that have run were only measured
+        if not shares:  # the teachers only ran to be evaluated
             return None
         psi = self.comparison.psi(examples, predictions, shares)  # which loss
 
@@ -70,13 +70,15 @@ class Distillation(TeachingStrategy):
         return batch
 
     def _skip(self, step: int) -> None:
-        """No teacher runs on this batch, so their recurrent states would not fit the next one."""
+        """Handle a batch on which no teacher runs. The teachers' recurrent states are reset, since they would not match
+        the next batch."""
         if self._bank.teachers and self.selection.is_past_burn_in(step):
             self._bank.runner.predict(None, ())
             self._gate.count_batch()
 
     def _examples(self, batch: Batch, *, is_balanced: bool) -> tuple[TeacherBatch, GradientJunction | None]:
-        """The examples on which teachers run, and the point in the autograd graph at which their gradient is bounded."""
+        """The examples on which teachers run, and the point in the autograd graph at which the gradient of the
+        distillation loss is bounded."""
         traced, junction = batch, None
         batch = batch._replace(logits=self._gate.comparable(batch.logits))
         if is_balanced and self.fit is not None and self.custom_loss is None:
@@ -115,7 +117,7 @@ class Distillation(TeachingStrategy):
         self._monitor = BatchMonitor(self._gate, self.fit)
         self._balance = GradientBalancer(compares_probabilities=LOSSES[context.config.loss].needs_classes)
         self.loop = PostprocessingTracker(context.model, context.forward)
-        """A check uses this tracker to determine the `change`."""
+        """The checks of the training loop use this tracker to determine the `change`."""
         self._unmeasured: list[str] = []
         self._reported_burn_in = context.config.burn_in_steps
 
@@ -151,7 +153,7 @@ class Distillation(TeachingStrategy):
     def after_sync(self, step: int) -> None:
         if self.fit is not None:
             self.fit.after_sync(step)
-            if self.fit.is_reliable:  # the fit itself shows whether a lagging teacher holds the student back
+            if self.fit.is_reliable:  # fitted weights already account for a lagging teacher
                 self._gate.outdated = frozenset()
             unmeasured = (
                 sorted(self._bank.teaching.keys() - self.fit.weights.keys()) if self.fit.weights else []

@@ -17,7 +17,7 @@ BATCH_NOT_FIRST = "codistillation.teacher_batch_share needs the batch on the fir
 
 
 class TeacherBatch(NamedTuple):
-    """The examples on which teachers run. The `mask` has the axes of the logits, which are 0 outside of it."""
+    """The examples on which teachers run. The `mask` has the axes of the logits, and masked-out logits are set to 0."""
 
     logits: Tensor
     inputs: Any
@@ -26,14 +26,14 @@ class TeacherBatch(NamedTuple):
     uncut: Tensor | None = None
     """The logits of the whole batch, if `logits` are just a slice of them."""
     postprocessing: BatchPostprocessing = BatchPostprocessing()
-    """How the loop has got the logits from the model's outputs."""
+    """The post-processing by which the training loop has computed the logits from the model's outputs."""
     traced: Batch | None = None
     """The whole batch, if its autograd graph may show that the loop has rearranged the outputs."""
 
     @classmethod
     def of(cls, batch: Batch, share: float = 1.0) -> TeacherBatch:
-        """The first `share` of a batch. It is always the same number of examples, since teachers may carry a recurrent
-        state for each."""
+        """Take the first `share` of a batch's examples. Batches of equal size always give the same number of examples,
+        since teachers may carry a recurrent state for each."""
         (logits, inputs, targets, mask), uncut = batch, None
         if share < 1:
             num_rows = len(logits)

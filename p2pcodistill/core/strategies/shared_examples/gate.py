@@ -1,11 +1,11 @@
 """Evaluates a neighbour's table of predictions on the public examples as a whole, before it is used for distillation.
 
-A table can be evaluated as soon as it arrives, since it has all of its sender's predictions. The test is whether it has
-information about the classes that also holds at this site: whether its log odds correlate with the labels or, if too few
-examples have one, with the student's own predictions. Sites with different class frequencies agree in this, though not in
-their probabilities, and so do different architectures. Inverted or corrupted predictions do not.
+A table can be evaluated as soon as it arrives, since it has all of its sender's predictions. It passes if its log odds
+correlate with the labels or, if too few examples have one, with the student's own predictions. That holds for sites with
+different class frequencies, although their probabilities differ, and for different architectures. It does not hold for
+inverted or corrupted predictions.
 
-Tables are evaluated again whenever the student's own table is renewed. Until it has one, no table is used.
+Tables are evaluated again whenever the student's own table is recomputed. Until the student has one, no table is used.
 
 Axes of tensors: N shared examples, C classes.
 """
@@ -22,17 +22,21 @@ from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import GateDecision
 
 MIN_CORRELATION = 0.05
-"""Sites with the same classes have 0.25 or more after burn-in; those that mostly know different ones, 0.06 to 0.2."""
+"""The minimum correlation with the student's predictions. Sites with the same classes reach 0.25 or more after burn-in,
+and sites with mostly different classes 0.06 to 0.2."""
 MIN_LABEL_CORRELATION = 0.1
-"""Even these go with labels by 0.15 or more. Asking more keeps out more of the ruined models that correlate by chance."""
+"""The minimum correlation with the labels. Even sites with mostly different classes reach 0.15 or more, so this threshold
+can be higher, which rejects more of the broken models that correlate by chance."""
 CHANCE_DEVIATIONS = 2.0
-"""With few examples, the correlation also has to be this many standard deviations above 0, where chance would put it."""
+"""With few examples, the correlation also has to be this many standard deviations above 0, its expected value by
+chance."""
 MIN_LABELS = 50
-"""With fewer labels, or only those of one class, the student's predictions say more."""
+"""With fewer labels, or with labels of only one class, the student's predictions are the better reference."""
 
 
 class PredictionGate:
-    """Evaluates the tables in `bank`. `margin` is how far their loss on labels may exceed the student's; 0: no limit."""
+    """Evaluates the tables in `bank`. Their loss on the labelled examples may exceed the student's by at most `margin`. A
+    margin of 0 means no limit."""
 
     def __init__(self, own: SharedPredictions, bank: TeacherBank, margin: float) -> None:
         self._own, self._bank, self._margin = own, bank, margin
@@ -41,26 +45,27 @@ class PredictionGate:
             labels = torch.full((own.examples.num_examples,), IGNORED_CLASS, device="cpu")
         self._labelled = are_classes(labels, own.table.logits_NC).nonzero().flatten()
         self._labels = labels[self._labelled]
-        self._verdicts: dict[str, GateDecision] = {}
+        self._decisions: dict[str, GateDecision] = {}
 
     def admits(self, teacher: str) -> bool:
-        """Whether the table of this teacher may teach."""
-        verdict = self._verdicts.get(teacher)
-        return verdict is not None and not verdict.is_gated
+        """Whether this teacher's table may be used for distillation."""
+        decision = self._decisions.get(teacher)
+        return decision is not None and not decision.is_gated
 
     def judge(self, teacher: str) -> GateDecision | None:
-        """Judge the table that the teacher has now. Returns what has changed."""
+        """Evaluate the teacher's current table. Returns the decision if that gates or readmits the teacher, and otherwise
+        None."""
         if not self._own.is_renewed:
             return None
         own_NC = self._own.table.logits_NC.cpu().double()
         with self._bank.opened(teacher) as tensors:
             [theirs] = tensors.values()
             theirs_NC = theirs.cpu().double()
-        verdict = self._compare(teacher, theirs_NC, own_NC)
-        before = self._verdicts.get(teacher)
-        self._verdicts[teacher] = verdict
+        decision = self._compare(teacher, theirs_NC, own_NC)
+        before = self._decisions.get(teacher)
+        self._decisions[teacher] = decision
         was_gated = before is not None and before.is_gated
-        return None if verdict.is_gated == was_gated else verdict
+        return None if decision.is_gated == was_gated else decision
 
     def _compare(self, teacher: str, theirs_NC: Tensor, own_NC: Tensor) -> GateDecision:
         loss = student_loss = None
@@ -87,9 +92,10 @@ class PredictionGate:
 
 
 def correlate(theirs_NC: Tensor, reference_NC: Tensor) -> float:
-    """The correlation of log odds, whatever the classes' shares are; 0 if one of both says the same of all examples.
+    """Return the correlation between two tables of log odds, independently of the class priors. It is 0 if either table
+    has the same prediction for all examples.
 
-    Each of `theirs` counts the same, however sure it is: otherwise, a few huge ones could hide that the others are wrong.
+    Each row of `theirs` is normalised, so that a few very confident predictions cannot hide that the others are wrong.
     """
     theirs_NC = theirs_NC - theirs_NC.mean(1, keepdim=True)
     theirs_NC = functional.normalize(theirs_NC - theirs_NC.median(0).values)

@@ -5,7 +5,7 @@ weights.
     codistiller = p2pcodistill.join(model, shared=shared)
 
 The models may differ. What a site exchanges is a table: a small module that holds one prediction for each example, and
-that is compressed and sent like any other model. The name of its only tensor has a digest of the examples.
+that is compressed and sent like any other model. The name of its only tensor contains a digest of the examples.
 
 Axes of tensors: N shared examples, B of a batch, C classes.
 """
@@ -36,11 +36,12 @@ Read: TypeAlias = Callable[[Tensor], Any]
 
 RENEWAL_BATCH_SIZE = 128
 MAX_RENEWAL_SHARE = 0.05
-"""The share of the time that renewing the table may take. Exchanges that come too soon for that are left out."""
+"""The fraction of the time that recomputing the table may take. An exchange that would exceed it is skipped."""
 _LOWEST_LOG_PROBABILITY = -20.0
-"""Masked classes may have a probability of 0, whose logarithm could not travel."""
+"""Masked classes may have a probability of 0, whose logarithm, -inf, could not be encoded in a frame."""
 _LOWEST_LOGIT = -1000.0
-"""The same for the student, relative to its highest logit: its neighbours' tables give masked classes some probability."""
+"""The lower bound of the student's logits, relative to the highest one. The neighbours' tables give masked classes some
+probability, so a logit of -inf would make the loss infinite."""
 
 
 class Shared:
@@ -113,15 +114,15 @@ class Shared:
         for name in classes:
             hashed.update(hashlib.sha256(name.encode()).digest())
         self.num_examples = num_examples
-        """N."""
+        """The number of shared examples."""
         self.labels = None if labels is None else strip_metadata(labels).long().cpu()
-        """The classes of those that have one; -100 for the others."""
+        """The class index of each example, or -100 if it has no label."""
         self.batch_size = min(batch_size, num_examples)
-        """B."""
+        """The number of shared examples in a batch."""
         self.digest = hashed.hexdigest()[:32]
-        """Of the examples, their order, and the names of the classes."""
+        """A hash of the examples, their order, and the class names."""
         self.read: Read = inputs if callable(inputs) else functools.partial(_rows_of, inputs)
-        """The inputs of some of the examples."""
+        """Maps example indices to the model's inputs."""
 
 
 def _rows_of(inputs: Any, rows: Tensor) -> Any:
@@ -152,15 +153,16 @@ class PredictionTable(nn.Module):
 
 
 class SharedPredictions:
-    """What `model` predicts on `shared` examples, kept in a `table`.
+    """The predictions of `model` on the `shared` examples, stored in a `table`.
 
-    Creating it runs the model on two of them, to see how many classes there are. Raises ConfigError if that fails.
+    The constructor runs the model on two examples to get the number of classes. It raises ConfigError if that fails.
     """
 
     def __init__(self, model: nn.Module, shared: Shared, forward: Forward | None = None) -> None:
-        # Not the wrapped one: DDP would broadcast buffers that the batch before still needs.
+        # Unwrap the model: a forward pass through DDP would broadcast buffers that the previous batch's backward pass
+        # still needs.
         self.student, self._forward = unwrap(model), forward or forward_stateless
-        """The model, as the user made it."""
+        """The user's model, without wrappers such as DDP."""
         self.examples = shared
         self._device = device_of(model)
         try:
@@ -171,31 +173,32 @@ class SharedPredictions:
                 "give them as your model takes its inputs, or give p2pcodistill.join a forward="
             ) from error
         self.table = PredictionTable(shared.digest, shared.num_examples, logits_BC.shape[1], logits_BC.device)
-        """The model's predictions when they were last renewed."""
+        """The model's predictions as of the last `renew`."""
         self.part = ModelPart.of(self.table)
-        """All that leaves the site."""
+        """The tensors that are exchanged. Only the table is sent, and no weights."""
         self.is_renewed = False
         """Whether the table has any predictions."""
         self._generator = torch.Generator()
         self._took_s, self._renewed_s = 0.0, 0.0
 
     def draw(self) -> Tensor:
-        """The rows of the next batch, at random; others on each rank."""
+        """Sample the example indices of the next batch. Each rank uses its own random numbers."""
         examples = self.examples
         return torch.randint(
             examples.num_examples, (examples.batch_size,), generator=self._generator, device="cpu"
         )
 
     def predict(self, rows_B: Tensor) -> Tensor:
-        """The model's logits_BC for these examples, in its present mode."""
+        """Return the model's logits for these examples, in its current training or eval mode."""
         inputs = map_tensors(lambda tensor: to_device(tensor, self._device), self.examples.read(rows_B))
         logits_BC, _ = call_and_strip_metadata(self._forward, self.student, inputs, None)
         return torch.maximum(logits_BC, logits_BC.detach().amax(-1, keepdim=True) + _LOWEST_LOGIT)
 
     def renew(self, ranks: Ranks, clock: Callable[[], float]) -> bool:
-        """Fill the table with what the model predicts now, in eval mode. Each rank computes a part of it.
+        """Recompute the table with the model's current weights, in eval mode. Each rank computes a part of it.
 
-        Does nothing and returns False if that would take more than `MAX_RENEWAL_SHARE` of the time, judging by the last one.
+        Does nothing and returns False if that would take more than `MAX_RENEWAL_SHARE` of the time, as estimated from the
+        last call.
         """
         start_s = clock()
         is_due = self._took_s <= MAX_RENEWAL_SHARE * (start_s - self._renewed_s)
@@ -234,11 +237,11 @@ class SharedPredictions:
         return log_probabilities_BC - log_probabilities_BC.mean(1, keepdim=True)
 
     def seed(self, rank: int) -> None:
-        """Let each rank draw other examples."""
+        """Seed the sampling with the rank, so that the ranks draw different examples."""
         self._generator.manual_seed(rank)
 
     def state_dict(self) -> dict[str, Any]:
-        """The table and the position in the random numbers, for a training checkpoint."""
+        """Return the table and the state of the random generator, for a training checkpoint."""
         return {
             "examples": self.examples.digest,
             "logits": self.table.logits_NC.cpu() if self.is_renewed else None,
@@ -246,8 +249,8 @@ class SharedPredictions:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Continue from what `state_dict` returned, unless the examples are others. Given the state of another rank, this
-        one keeps its own random numbers, or both would draw the same examples."""
+        """Restore the state that `state_dict` returned. The table is only restored if the examples are the same. The
+        generator state of another rank is ignored, since both ranks would then draw the same examples."""
         if torch.Generator().set_state(saved["generator"]).initial_seed() == self._generator.initial_seed():
             self._generator.set_state(saved["generator"])
         logits_NC, is_same = saved["logits"], saved.get("examples") == self.examples.digest
@@ -259,5 +262,5 @@ class SharedPredictions:
 def predictions_of(
     model: nn.Module, shared: Shared | None, forward: Forward | None
 ) -> SharedPredictions | None:
-    """The model's side of `shared`, if there are such examples."""
+    """Return the model's `SharedPredictions`, or None if there are no `shared` examples."""
     return None if shared is None else SharedPredictions(model, shared, forward)

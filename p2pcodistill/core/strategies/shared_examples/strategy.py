@@ -29,36 +29,38 @@ class SharedDistillation(Distillation):
     def __init__(self, own: SharedPredictions) -> None:
         super().__init__()
         self._own = own
-        self._tried: Batch | None = None
+        self._drawn_batch: Batch | None = None
         self.stand_in = WeightSubstitute(own.student, own.part)
 
     def setup(self, context: Context) -> None:
         super().setup(context)
         self._context = context
-        self._tables_judge = PredictionGate(self._own, context.teachers, context.config.gate_margin)
+        self._table_gate = PredictionGate(self._own, context.teachers, context.config.gate_margin)
         self._own.seed(context.ranks.rank)
 
     def _admits(self, teacher: str) -> bool:
-        return self._tables_judge.admits(teacher)
+        return self._table_gate.admits(teacher)
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
-        """The term of some shared examples instead of `batch`. The student only runs on them if somebody teaches."""
-        tried, self._tried = self._tried, None
-        if tried is None and not self.running(step):
+        """Return the distillation loss on a sample of the shared examples, ignoring `batch`. The student only runs on
+        them if a teacher does, or if a check has already drawn a sample."""
+        drawn, self._drawn_batch = self._drawn_batch, None
+        if drawn is None and not self.running(step):
             self.last_loss = None
             return None
-        return super().loss(tried or self._draw(), step)
+        return super().loss(drawn or self._draw(), step)
 
     def teacher_batch_for(self, batch: Batch) -> TeacherBatch:
-        self._tried = self._draw()
-        return super().teacher_batch_for(self._tried)
+        self._drawn_batch = self._draw()
+        return super().teacher_batch_for(self._drawn_batch)
 
     def _draw(self) -> Batch:
         rows = self._own.draw()
         return Batch(self._own.predict(rows), rows, None, None)
 
     def before_publish(self, step: int) -> bool:
-        """Renew the student's table, unless that would take too long, and judge those of its teachers by it."""
+        """Recompute the student's table, unless that would exceed its time budget, and evaluate the teachers' tables
+        against it."""
         if not self._own.renew(self._context.ranks, self._context.clock):
             return False
         for teacher in self._context.teachers.versions:
@@ -69,8 +71,8 @@ class SharedDistillation(Distillation):
         self._own.renew_alone()
 
     def after_load(self, teacher: str, step: int) -> None:
-        if (verdict := self._tables_judge.judge(teacher)) is not None:
-            self._context.report(self._context.teachers.event_of(verdict, step))
+        if (decision := self._table_gate.judge(teacher)) is not None:
+            self._context.report(self._context.teachers.event_of(decision, step))
 
     def state_dict(self) -> dict[str, Any]:
         return self._own.state_dict()
