@@ -26,7 +26,7 @@ from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.forward import forward_stateless, map_tensors
 from p2pcodistill.core.models.precision import Precision
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.errors import MalformedError, SchemaMismatchError
+from p2pcodistill.errors import ConfigError, MalformedError, SchemaMismatchError
 from p2pcodistill.training.tasks.device import has_bfloat16_layers
 
 
@@ -420,3 +420,10 @@ def test_unsigned_indices_are_checked_like_others() -> None:
     other.order = torch.tensor([2, 0, 9], dtype=torch.uint16)
     with pytest.raises(MalformedError, match="'order' has values"):
         bank.check("a", reference_of(other, 1))
+
+
+def test_a_numeric_site_name_does_not_read_as_a_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    bank = TeacherBank(nn.Linear(2, 2), ["0"], forward_stateless, on_host=True)
+    monkeypatch.setattr("p2pcodistill.core.teachers.bank.has_free_memory", lambda *_: False)
+    with pytest.raises(ConfigError, match="the model of site 0 on cpu"):
+        bank.models(["0"])
