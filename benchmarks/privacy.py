@@ -31,13 +31,13 @@ from typing import Any, TypeAlias
 
 import torch
 
+from benchmarks.board import MemoryBoard
 from benchmarks.figure import print_figure
 from benchmarks.sites.private_sites import prepare, train
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.errors import DataError, UserError
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.data.tables import open_table
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.trainer.loop import Training

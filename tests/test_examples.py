@@ -26,6 +26,7 @@ from torch import nn
 from transformers import AutoModelForSequenceClassification
 
 import p2pcodistill
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.codistiller import Codistiller
@@ -38,7 +39,6 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.report.site_result import site_warnings
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 
 EXAMPLES = Path(__file__).parents[1] / "examples"

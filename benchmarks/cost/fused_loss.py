@@ -19,13 +19,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.profiler import ProfilerActivity, profile
 
+from benchmarks.board import MemoryBoard
 from benchmarks.figure import print_figure
 from p2pcodistill import HeadLogits
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses import distillation as losses
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_WORDS, NUM_TOKENS = 128_000, 144
 _NUM_PARTS = 32

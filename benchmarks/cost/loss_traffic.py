@@ -17,11 +17,11 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from benchmarks.board import MemoryBoard
 from benchmarks.figure import print_figure
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_WORDS, NUM_TOKENS, _WIDTH = 4096, 64, 2
 _MIN_NUMBERS = 4 * NUM_WORDS

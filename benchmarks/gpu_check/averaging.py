@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.ranks import Job
 from benchmarks.gpu_check.student import Scale
@@ -24,7 +25,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsAveraged,
     WorkerWarned,
 )
-from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS, _MAX_TURNS = 40, 1000
 _CONFIG = CodistillationConfig(averaging_share="auto", wait_s=3600.0, exchange_interval_steps=4)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check import ranks
 from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.student import Scale
@@ -22,7 +23,6 @@ from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.distillation import distillation_loss, is_fused
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS = 6
 _BLOCK_BYTES = 1 << 30

@@ -24,6 +24,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES
 from benchmarks.precision import half_precision
@@ -45,7 +46,6 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS, _INTERVAL_STEPS = 6, 2
 _SITES = ("berlin", "tokyo")

@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from benchmarks.precision import autocast, half_precision, scaled
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 
 MAX_FRAME_BYTES = 1 << 34

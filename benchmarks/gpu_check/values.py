@@ -18,6 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Scale, Student, find_waits
 from benchmarks.precision import half_precision
@@ -42,7 +43,6 @@ from p2pcodistill.core.models.precision import Precision
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.arms.learner import ArmLearner
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.step_time import StepTimes

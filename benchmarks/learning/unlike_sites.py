@@ -17,11 +17,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from benchmarks.figure import print_figure
 from benchmarks.work import Work
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 600
 SEEDS = (0, 1, 2)

@@ -16,12 +16,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly import joining
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.own_model.events import HeldOutCounted
-from p2pcodistill.simulation.board import MemoryBoard
 
 DRAWS = torch.Generator().manual_seed(0)
 ROWS, LABELS = torch.randn(30, 4, generator=DRAWS), torch.arange(30) % 2

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
@@ -15,7 +16,6 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.own_model.events import OTHER_MODEL_LOGGED
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 def test_a_loop_that_logs_its_best_checkpoint_for_the_global_model_is_warned(

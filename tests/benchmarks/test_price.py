@@ -13,13 +13,13 @@ import pytest
 import torch
 
 from benchmarks import kept_runs
+from benchmarks.board import MemoryBoard
 from benchmarks.cost import price
 from benchmarks.cost.price import Setting
 from benchmarks.cost.price_site import PARTS, PriceSite
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import UserError
-from p2pcodistill.simulation.board import MemoryBoard
 
 TEXT = {"": np.random.default_rng(0).integers(256, size=(3000, 65), dtype=np.uint8)}
 LABELS = np.arange(3200) % 10

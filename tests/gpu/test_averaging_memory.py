@@ -13,6 +13,7 @@ import torch
 from gpu.hardware import Machine
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.codistill.progress import TrainingProgress
@@ -33,7 +34,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.usefixtures("nothing_borrowed")
 

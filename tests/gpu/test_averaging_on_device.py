@@ -9,6 +9,7 @@ import torch
 from gpu.hardware import PINNED, DeviceFault, Machine
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint import slabs, staging
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
@@ -27,7 +28,6 @@ from p2pcodistill.core.strategies.averaging.owners import TensorOwners
 from p2pcodistill.core.teachers import host_checkpoint
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
-from p2pcodistill.simulation.board import MemoryBoard
 
 GPU, INTERVAL_STEPS = torch.device("cuda", 0), 4
 

@@ -14,12 +14,12 @@ from gpu.pretended import pretended_cuda
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 6
 DELAY_STEPS = 3

@@ -4,11 +4,11 @@ import torch
 from gpu.hardware import Machine
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import HeadLogits
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 def test_no_chunk_makes_the_host_wait(gpu: Machine) -> None:

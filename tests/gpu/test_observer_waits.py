@@ -17,7 +17,7 @@ def test_a_rollback_and_skipped_steps_are_found_without_a_wait(gpu: Machine, kin
     model, inputs = nn.Linear(8, 8).to("cuda"), torch.randn(110, 4, 8).to("cuda")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, fused=kind == "fused")
     flags = (torch.arange(110) >= 98).float().to("cuda")
-    observer = UpdateObserver(ModelPart(model), observes=True, judges_writes=True, min_updates=4)
+    observer = UpdateObserver(ModelPart(model), observes=True, detects_rollbacks=True, min_updates=4)
     gpu.waits.clear()
     for step in range(110):
         model.zero_grad()
@@ -45,3 +45,17 @@ def test_a_rollback_and_skipped_steps_are_found_without_a_wait(gpu: Machine, kin
         True,
         False,
     ]
+
+
+def test_steps_on_zeroed_gradients_do_not_count_and_do_not_wait(gpu: Machine) -> None:
+    model, inputs = nn.Linear(8, 8).to("cuda"), torch.randn(4, 8).to("cuda")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    observer = UpdateObserver(ModelPart(model), observes=True, min_updates=4)
+    gpu.waits.clear()
+    for step in range(8):
+        model.zero_grad(set_to_none=False)
+        if step % 4 == 0:
+            model(inputs).square().mean().backward()
+        optimizer.step()
+        observer.after_step()
+    assert not gpu.waits and observer.num_updates(8) == 2

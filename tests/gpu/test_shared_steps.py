@@ -7,9 +7,9 @@ import torch
 from gpu.hardware import Machine
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller, Shared
 from p2pcodistill.core.strategies.shared_examples import SharedPredictions
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 @pytest.mark.parametrize("where", ["cpu", "cuda"])

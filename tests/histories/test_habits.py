@@ -5,6 +5,7 @@ from histories import habits
 from histories.habits import Habit, History
 
 from p2pcodistill.core.codistill.loop_end import LoopEnd
+from p2pcodistill.core.codistill.loop_errors import LoopErrors
 from p2pcodistill.core.observer import lookahead
 from p2pcodistill.core.observer.history import WeightHistory
 from p2pcodistill.core.observer.observer import UpdateObserver
@@ -27,8 +28,8 @@ def test_a_history(seed: int) -> None:
         ("lost", "teachers", ["longer"], (writing, "retire", lambda _: None)),
         ("again", "average", ["again"], (KeptModel, "_is_final", lambda *_: False)),
         ("again", "global", ["again"], (GlobalModel, "_last_repeated", lambda _: 0)),
-        ("failed", "teachers", ["finally", "crash"], (LoopEnd, "_error", lambda *_: None)),
-        ("empty", "teachers", ["empty"], (LoopEnd, "_owes_steps", lambda *_: False)),
+        ("failed", "teachers", ["finally", "crash"], (LoopErrors, "active", lambda *_: None)),
+        ("empty", "teachers", ["empty"], (LoopEnd, "_has_never_stepped", lambda *_: False)),
         (
             "interrupt",
             "global",

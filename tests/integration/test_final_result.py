@@ -48,13 +48,14 @@ codistiller = p2pcodistill.join(model, num_steps=20)
 try:
     for step in codistiller.updates():
         if step == 5:
-            if open("mistake").read() == "breaks":
-                break
             raise MemoryError
         model.bias.data += 1
         codistiller.step()
 except Exception:
     logging.exception("training has failed")
+    if open("mistake").read() == "finishes in the handler":
+        codistiller.finish()
+        raise SystemExit
 codistiller.finish()
 """
 FAILING_NODE = """
@@ -110,15 +111,15 @@ async def test_a_killed_script_and_one_without_a_result_end_with_2(sites, mistak
     assert len(site.all("group-started")) == 1
 
 
-async def test_a_logged_error_is_no_finish_and_a_break_is_one_that_lacks_steps(sites, mistake):
+async def test_an_error_only_fails_the_run_until_the_script_has_handled_it(sites, mistake):
     (sites.folder / "train.py").write_text(LOGGING)
-    mistake.write_text("raises")
+    mistake.write_text("finishes in the handler")
     (site,) = sites.make("berlin", peers=[], group={"script": "train.py"})
     await site.start()
     assert await site.wait() == 2, site.log()
     assert "interrupted-model" in site.log().rpartition("MemoryError has ended")[2], site.log()
     assert [each.name for each in site.run_folder.glob("*.safetensors")] == ["interrupted-model.safetensors"]
-    mistake.write_text("breaks")
+    mistake.write_text("")
     await site.start()
     assert await site.wait() == 0 and "15 steps are missing" in site.log(), site.log()
 

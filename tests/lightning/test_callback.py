@@ -20,6 +20,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 from torchmetrics import SumMetric
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
@@ -31,7 +32,6 @@ from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.lightning import callback as integration
-from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:.*LeafSpec",

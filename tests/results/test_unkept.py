@@ -47,7 +47,7 @@ def end_in(error, end):
 
 
 @pytest.mark.parametrize("call", ["finish", "close"])
-@pytest.mark.parametrize("error", [StopIteration(), SystemExit(0)])
+@pytest.mark.parametrize("error", [MemoryError(), SystemExit(0)])
 def test_only_the_newest_sound_weights_of_failed_launches_stay(tmp_path, call, error):
     for value in (1.0, 2.0, math.nan):
         site = Site(tmp_path, num_steps=9).train(value)
@@ -62,6 +62,12 @@ def test_a_script_that_trains_on_after_a_refused_finish_loses_nothing_either(tmp
     end_in(MemoryError(), site.finish)
     site.train(2.0).finish()
     assert files_in(tmp_path) == {INTERRUPTED: 2}
+
+
+def test_the_end_of_the_data_is_no_error(tmp_path):
+    site = Site(tmp_path, num_steps=9).train()
+    end_in(StopIteration(), site.finish)
+    assert site.codistiller.ending.is_finished and files_in(tmp_path) == {FILE: 2}
 
 
 def test_an_exit_after_an_early_finish_changes_nothing(tmp_path):

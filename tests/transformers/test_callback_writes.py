@@ -13,8 +13,8 @@ from helpers.marked_sites import overwrite
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.lightning import Codistillation
-from p2pcodistill.simulation.board import MemoryBoard
 from tests.lightning.test_budget import Decaying
 from tests.lightning.test_callback import pytestmark as pytestmark
 from tests.transformers.test_global_model import BERLIN, INPUTS, Members, are_equal, make_trainer

@@ -16,6 +16,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, SubsetRandomSampler
 from transformers import BertForSequenceClassification, Trainer, TrainerCallback
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -24,7 +25,6 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.lightning import callback as lightning_integration
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
 from p2pcodistill.transformers.logits import depends_on
 from tests.lightning.test_callback import Classifier

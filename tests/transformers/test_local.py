@@ -14,11 +14,11 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 from transformers import BertForSequenceClassification, Trainer
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.lightning import callback
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
 from tests.lightning.test_callback import pytestmark as pytestmark
 from tests.transformers.test_global_model import Members, are_equal

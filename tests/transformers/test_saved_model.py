@@ -23,13 +23,13 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.finalization import Finalizer
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.lightning import callback as lightning_integration
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
 from tests.lightning.test_callback import pytestmark as pytestmark
 from tests.transformers.test_trainer import arguments

@@ -12,9 +12,9 @@ import torch.distributed as dist
 import transformers
 from helpers.ranks import fork_ranks, run_ranks
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
 
 PAIRS = {"anchor": [*map(str, range(16))], "positive": [*map(str, range(16, 32))]}

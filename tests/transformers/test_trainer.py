@@ -39,6 +39,7 @@ from transformers import (
     default_data_collator,
 )
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
@@ -59,7 +60,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import classes
 from p2pcodistill.transformers import trainer as integration
 

@@ -69,8 +69,7 @@ class CoreCodistiller:
         self._num_steps = 0
         self._metrics = MetricsCollector(given.exchange)
         self._has_ended = False
-        self.loop_errors = LoopErrors()
-        """For `join`: finds the exception that has ended the loop."""
+        self._loop_errors = LoopErrors()
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
@@ -115,7 +114,7 @@ class CoreCodistiller:
         """For trainers: selects, saves and tests the final model in `finish`."""
         self._loop_end = LoopEnd(
             parts,
-            self.loop_errors,
+            self._loop_errors,
             self.ending,
             self.validations,
             self.write_retries,
@@ -123,6 +122,7 @@ class CoreCodistiller:
             may_only_teach=self._may_only_teach,
         )
         self._collaboration.before_replacing = self.ending.save_replaced
+        self._collaboration.save_uncontributed = lambda: conclusion.save_uncontributed(self._num_steps)
         self._state_dicts = StateDictHandler(
             given.run, self._ranks, self._collaboration, self.ending, self._strategies, given.strategies
         )
@@ -352,7 +352,7 @@ class CoreCodistiller:
         self.reporter.begin()
         self._num_steps += 1
         self._metrics.after_update(self._teaching.last_loss)
-        self.loop_errors.note_step()
+        self._loop_errors.note_step()
         self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         for check in self._checks:
@@ -469,8 +469,8 @@ class CoreCodistiller:
         """Block until this site no longer has to wait for other sites. Call it on every rank.
 
         `step` and `finish` wait by themselves, so the call is optional. Before the first step, it loads the other
-        members' contributions to the global model. Otherwise, the first `step` loads them, and the update of that
-        step is lost.
+        members' contributions to the global model. Otherwise, the first `step` loads them, and adds the updates that
+        were made until then, unless these repeat earlier training.
         """
         self.poll()
         pause_s = POLL_S
@@ -506,9 +506,13 @@ class CoreCodistiller:
         schedule-free optimizer, and no `step` may follow. With averaging, it tries one final average with the
         neighbours and publishes the result, or reports why it cannot.
 
-        After a stop request, it waits for nobody, and only saves a final model if all steps are complete. If an
-        exception has ended the loop before the declared number of steps, it acts like `close`, and the run is not
-        finished. In both cases, weights that would otherwise be lost are saved as `interrupted-model.safetensors`.
+        Updates since the last `step` go into the global model, too. Weights with other changes, such as a restored best
+        epoch, are saved as `replaced-model.safetensors` before the global model replaces them.
+
+        After a stop request, it waits for nobody, and only saves a final model if all steps are complete. If it is
+        called in a `finally` or `except` clause for an exception other than `StopIteration`, before the declared
+        number of steps, it acts like `close`, and the run is not finished. In both cases, weights that would
+        otherwise be lost are saved as `interrupted-model.safetensors`.
 
         A script that declares no length and calls this without any step only acts as a teacher: it publishes its
         model unchanged, and learns from nobody. This does not apply after a stop request, or with `only_tests`,
@@ -530,7 +534,7 @@ class CoreCodistiller:
         Raises:
             ConfigError: The script has declared a number of steps, but has taken none.
         """
-        if self._loop_end.find_failure(self._num_steps):
+        if self._loop_end.find_failure():
             self.close()
             return
         self._check_call("finish")
@@ -543,7 +547,7 @@ class CoreCodistiller:
         except BaseException as error:
             self.ending.save_after_error(self._num_steps, type(error).__name__)
             raise
-        self.context.observer.rest()
+        self.context.observer.release()
         self._loop_end.note_finish()
 
     def close_at_exit(self) -> None:
@@ -776,7 +780,7 @@ class CoreCodistiller:
         self._load_extra_entries(entries if is_same_run else {})
         self._state_dicts.load(entries, is_same_run=is_same_run)
         if self._collaboration.has_start:
-            self._start.stop_watching()
+            self._start.after_resuming()
 
     def _extra_entries(self) -> dict[str, Any]:
         """Return the entries that a subclass adds to `state_dict`."""

@@ -35,6 +35,9 @@ class Collaboration:
     before_replacing: Callable[[int], None] = staticmethod(lambda _step: None)
     """A callback that has to run before `step` replaces repeated updates by the site's earlier result. The codistiller sets
     it."""
+    save_uncontributed: Callable[[], None] = staticmethod(lambda: None)
+    """A callback that has to run before `finish` replaces weights whose last changes the global model lacks. The codistiller
+    sets it."""
     is_trained = False
     """Whether the site has made all of its steps. The `Finalizer` sets it."""
 
@@ -95,6 +98,14 @@ class Collaboration:
     def fix_start(self, *, has_changed: bool) -> None:
         """Fix the initial weights. If the model `has_changed` since `setup`, its present weights become the initial ones."""
         self.has_start = True
+
+    @property
+    def needs_weights_before_update(self) -> bool:
+        """Whether the next `step` has to measure the script's update, because it then replaces the weights."""
+        return False
+
+    def note_resumed_weights(self) -> None:
+        """If it `needs_weights_before_update` after `load_state_dict`: the model temporarily holds these weights."""
 
     @property
     def distorts_late_start(self) -> bool:

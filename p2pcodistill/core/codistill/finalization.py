@@ -77,6 +77,9 @@ class FinalModelHandler:
         """On every rank, save the unsaved updates before an earlier result replaces them. `recall` and `restore` do that
         themselves."""
 
+    def save_uncontributed(self, step: int) -> None:
+        """On every rank, save the weights before the global model replaces them, because it lacks their last changes."""
+
     def diverged(self) -> list[str]:
         """On rank 0: the members that are known to have ended without last weights."""
         return []

@@ -2,7 +2,7 @@
 
 Unless the loop calls `Codistiller.wait` before it trains, the codistiller's first `step` only comes after that update,
 too late to see the initial weights. So hooks inspect the weights when the first gradient arrives, and before an optimizer
-steps. They never wait for other ranks, and only copy weights that have changed.
+steps. They never wait for other ranks, and only copy weights that have changed or that a global model has resumed.
 """
 
 from __future__ import annotations
@@ -11,21 +11,20 @@ import contextlib
 import weakref
 from collections.abc import Collection, Iterator, Mapping
 
-import torch
+import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from p2pcodistill.core.checkpoint.stacks import stack_flattened, stackable_groups
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.updates import checksums
 from p2pcodistill.core.observer.optimizer_hooks import step_listeners
+from p2pcodistill.core.observer.sampling import Values, WeightSampler
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.errors import ConfigError
 
-_NUM_SAMPLES = 16
 _RTOL = 1e-2
 """A weight that differs by less than this relative tolerance may only have been cast, or perturbed and restored."""
 
@@ -48,8 +47,16 @@ class InitialWeightsTracker:
 
     def after_wait(self) -> None:
         """Restart the detection after a wait, because the library's own writes do not count as loading a checkpoint."""
-        if self.stop_watching():
+        if (late := self.stop_watching()) and not late.always_copies:
             self._late = LateLoadDetector(self._context.teachers.student)
+
+    def after_resuming(self) -> None:
+        """A training checkpoint has fixed the initial weights. Only a global model still needs the weights from before the
+        next update."""
+        if self._late is not None and self._collaboration.needs_weights_before_update:
+            self._late.copy_before_update()
+        else:
+            self.stop_watching()
 
     def after_update(self) -> None:
         """Fix the weights from before the first update as the initial weights, unless others have been fixed already.
@@ -58,6 +65,11 @@ class InitialWeightsTracker:
         would be wrong.
         """
         if (late := self.stop_watching()) is None:
+            return
+        if late.always_copies:
+            if self._collaboration.needs_weights_before_update:
+                with late.before_update():
+                    self._collaboration.note_resumed_weights()
             return
         has_changed = self._ranks.min_max(bool(late.copies))[1] > 0
         if not self._collaboration.has_start:
@@ -88,7 +100,7 @@ class LateLoadDetector:
         self._weights = self._find()
         readable = self._readable()
         self._checksums, self._samples = _checksums_of(readable), self._sample(readable)
-        self._has_checked = False
+        self._has_checked = self.always_copies = False
         self.copies: dict[str, Tensor] = {}
         """The weights from before the first update, on the host; empty unless they had changed."""
         self.were_replaced = False
@@ -111,6 +123,10 @@ class LateLoadDetector:
         step_listeners().discard(self)
         for hook in self._hooks:
             hook.remove()
+
+    def copy_before_update(self) -> None:
+        """Make the `copies` before the next update, even if the weights have not changed."""
+        self.always_copies, self._has_checked, self.copies = True, False, {}
 
     def have_changed(self) -> bool:
         """Whether the weights have changed since this detector was created. Do not call it during an update."""
@@ -149,11 +165,19 @@ class LateLoadDetector:
         """Copy the weights if the script has loaded others. At the first check, any change counts. At later ones, such as
         after a trial step, most sampled values of the weights in `names` have to differ."""
         samples = self._sample(readable := self._readable())
+        compared = [
+            name
+            for name in names
+            if name in samples and len(samples[name]) == len(self._samples.get(name, ()))
+        ]
         now, before = (
-            torch.cat([each.get(name, samples[name]) for name in names]) for each in (samples, self._samples)
+            np.concatenate([np.zeros(0), *(each[name] for name in compared)])
+            for each in (samples, self._samples)
         )
-        is_replaced = bool(2 * (~now.isclose(before, rtol=_RTOL)).sum() > now.count_nonzero())
-        if is_replaced or (not self._has_checked and _checksums_of(readable) != self._checksums):
+        is_replaced = bool(2 * (~np.isclose(now, before, rtol=_RTOL)).sum() > np.count_nonzero(now))
+        if is_replaced or (
+            not self._has_checked and (self.always_copies or _checksums_of(readable) != self._checksums)
+        ):
             self.copies = {name: own.to("cpu", copy=True) for name, own in self._local().items()}
         self.were_replaced |= is_replaced
         self._samples = samples
@@ -184,15 +208,10 @@ class LateLoadDetector:
             if type(own) is Tensor and own.numel() and id(self._weights[name]) not in renormalised
         }
 
-    def _sample(self, readable: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        samples = dict.fromkeys(self._weights, torch.zeros(_NUM_SAMPLES, device="cpu"))
-        for names in stackable_groups(readable):
-            values_TN = stack_flattened(readable, names)
-            values_TS = values_TN[:, :: -(-values_TN.shape[1] // _NUM_SAMPLES)].cpu()
-            padded_TS = torch.zeros(len(names), _NUM_SAMPLES, device="cpu")
-            padded_TS[:, : values_TS.shape[1]] = values_TS
-            samples.update(zip(names, padded_TS.unbind(), strict=True))
-        return samples
+    def _sample(self, readable: Mapping[str, Tensor]) -> dict[str, Values]:
+        sample = WeightSampler(readable).take()
+        values_S, layout = sample.to_host(), sample.layout
+        return {name: values_S[place] for name, place in zip(layout.names, layout.places, strict=True)}
 
 
 def _checksums_of(tensors: Mapping[str, Tensor]) -> list[int]:

@@ -58,10 +58,10 @@ class LoopEnd:
         of_all = self._collaboration.progress
         return self._progress.known_share(step) if of_all is None else of_all
 
-    def find_failure(self, step: int) -> bool:
+    def find_failure(self) -> bool:
         """At `finish`: whether an exception has ended the loop before the run was trained. No later call undoes that."""
         if self._failure is None and not self._collaboration.is_trained:
-            self._failure = self._error(step)
+            self._failure = self._errors.active()
         return self._failure is not None
 
     def confirm(self, step: int, wait: Callable[[], None], is_held: Callable[[], bool]) -> None:
@@ -95,8 +95,7 @@ class LoopEnd:
     def close(self, step: int) -> bool:
         """At `close`: save the weights that an exception keeps out of the result, and settle the last validation. Returns
         whether the loop has failed."""
-        error = self._failure or self._error(step)
-        self._errors.close()
+        error = self._failure or self._errors.active()
         has_failed = self._failure is not None or self._has_never_stepped(step)
         is_early = self._lacks_steps(step) and not self._collaboration.is_trained
         if error is not None and (has_failed or is_early or not error.is_clean_exit):
@@ -117,11 +116,6 @@ class LoopEnd:
     @property
     def _is_stopped(self) -> bool:
         return self._stop_vote.is_carried
-
-    def _error(self, step: int) -> LoopError | None:
-        """The exception that has ended the loop. One that the script has dealt with only counts if steps are missing."""
-        caught = self._errors.caught if self._lacks_steps(step) and not self._is_stopped else None
-        return self._errors.under_way() or caught
 
     def _lacks_steps(self, step: int) -> bool:
         return (share := self.done_share(step)) is not None and share < 1

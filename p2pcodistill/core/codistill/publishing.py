@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
-from p2pcodistill.core.codistill.weight_sample import Sample, WeightFingerprinter, fingerprints_match
+from p2pcodistill.core.codistill.fingerprints import Fingerprint, WeightFingerprinter, fingerprints_match
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.devices import gpu_of
@@ -61,7 +61,7 @@ class CheckpointPublisher:
         self._schema = model.schema()
         self._copy_stream = CopyStream(gpu_of(model.module))
         self._sampler = WeightFingerprinter(model.module)
-        self._published: Sample = {}
+        self._published: Fingerprint = None
         self._average: MovingAverage | None = None
         if config.published_average_decay > 0 and is_rank_zero:
             self._average = MovingAverage(model, config.published_average_decay)
@@ -152,7 +152,7 @@ class CheckpointPublisher:
     def _source(self) -> Iterator[ModelPart]:
         """Yield the model to be published: the moving average if it has begun, and otherwise the student."""
         if self._average is not None and self._average.has_begun:
-            self._published = {}
+            self._published = None
             yield self._average.part()
             return
         with self._model.opened():

@@ -271,7 +271,7 @@ class TeacherCollaboration(Collaboration):
             is_last or self._backpressure.admits_exchange(step)
         )
         if is_due:
-            self._observer.look()
+            self._observer.before_sending()
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
         start_s = time.perf_counter()
@@ -360,7 +360,7 @@ class TeacherCollaboration(Collaboration):
         self._backpressure.refresh(step)
         if self.run_clock.is_put_off and self._backpressure.is_complete and self.run_clock.may_publish(step):
             with self._stopwatch.doing("exchanges"):
-                self._observer.look()
+                self._observer.before_sending()
                 self._wait_for_training()
                 if self._check_updates(step, is_last=False):
                     self._publish(step, is_last=False)
@@ -455,7 +455,7 @@ class TeacherCollaboration(Collaboration):
             self.is_cut_short and self._skips_publishing_at_stop(self._publisher, step)
         ):
             return 0.0
-        self._observer.look()
+        self._observer.before_sending()
         self._wait_for_training()
         start_s = time.perf_counter()
         self._publisher.rollback_mark = self.rollbacks.after(self._restored_progress(step)).mark

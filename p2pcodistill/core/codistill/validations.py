@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.collaboration import Collaboration
-from p2pcodistill.core.codistill.weight_sample import Sample, WeightFingerprinter, fingerprints_match
+from p2pcodistill.core.codistill.fingerprints import Fingerprint, WeightFingerprinter, fingerprints_match
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.telemetry.training_events import Evaluated, MetricsLogged
@@ -36,7 +36,7 @@ class ValidationRecord(NamedTuple):
     """One validation result. The `event` has the step, the metrics and their source."""
 
     event: Evaluated
-    weights: Sample
+    weights: Fingerprint
     metrics: Mapping[str, float]
     """The metrics that were logged for the same weights without a loss. They may be from other data, so `event` omits
     them."""
@@ -51,8 +51,12 @@ class ValidationLog:
         self._context, self._validator, self._collaboration = context, context.judge, collaboration
         self._report, self._sampler, self._pid = report, WeightFingerprinter(context.model), os.getpid()
         self._entries: deque[ValidationRecord] = deque(maxlen=_MAX_VALIDATIONS)
-        self._result: tuple[int, Sample] | None = None  # the step and the weights of the kept model's file
-        self._metrics: tuple[MetricsLogged, Sample] | None = None  # the last ones that came without a loss
+        self._result: tuple[int, Fingerprint] | None = (
+            None  # the step and the weights of the kept model's file
+        )
+        self._metrics: tuple[MetricsLogged, Fingerprint] | None = (
+            None  # the last ones that came without a loss
+        )
         self._last_metrics: Mapping[str, float] = {}  # those that go with `last`
         self._is_scripts = True
         self._has_changed = False
@@ -99,7 +103,7 @@ class ValidationLog:
             logged = replace(logged, is_validated=True)
         self._context.report(logged)
 
-    def _metrics_of(self, step: int, weights: Sample) -> dict[str, float]:
+    def _metrics_of(self, step: int, weights: Fingerprint) -> dict[str, float]:
         """Return the metrics that `add_metrics` has recorded for these `weights`."""
         if self._metrics is None:
             return {}
@@ -181,7 +185,7 @@ class ValidationLog:
         """The last entry."""
         return self._entries[-1] if self._entries else None
 
-    def _find(self, sample: Sample) -> ValidationRecord | None:
+    def _find(self, sample: Fingerprint) -> ValidationRecord | None:
         return next(
             (each for each in reversed(self._entries) if fingerprints_match(each.weights, sample)), None
         )

@@ -152,7 +152,7 @@ class CodistillerComponents:
         self.observer = UpdateObserver(
             None if given.exchange is None else exchanged_part or ModelPart(student),
             observes=ranks.rank == 0,
-            judges_writes=takes_weights and exchanged_part is not None,
+            detects_rollbacks=takes_weights and exchanged_part is not None,
             min_updates=config.min_interval_steps,
         )
         self.stop_vote = StopVote(ranks, has_stop_request, config.agreement_interval_steps, given.clock)

@@ -193,7 +193,6 @@ def join(
     codistiller.write_retries.patience_s = WRITE_PATIENCE_S
     if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart
         codistiller.ending.subscribe_to_states(functools.partial(_tell_state, launch, exchange, ranks))
-        codistiller.loop_errors.watch_handlers()
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)

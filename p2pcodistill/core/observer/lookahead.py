@@ -84,11 +84,14 @@ class LookaheadDetector:
         return found, before_S is found.values_S
 
 
-def interpolates_to(
-    goal: PastSample, samples: Sequence[PastSample], values_S: Values, rounding: float
-) -> bool:
-    """Whether these values lie between the last of the `samples` and `goal`."""
-    return _interpolated(samples, [goal], values_S, rounding, needs_rank=False) is not None
+@np.errstate(all="ignore")
+def is_between(values_S: Values, last_S: Values, goal_S: Values, rounding: float) -> bool:
+    """Whether the values that differ from `last_S` have all moved the same fraction of the way to `goal_S`."""
+    changed_S = differ(values_S, last_S)
+    change, to_goal = ((each - last_S)[changed_S].astype(np.float64) for each in (values_S, goal_S))
+    fraction, size = change @ to_goal / (to_goal @ to_goal), np.linalg.norm(change)
+    tolerance = min(_MAX_RESIDUAL * size + rounding * np.linalg.norm(values_S[changed_S]), 0.1 * size)
+    return bool(0 < fraction < 1 and np.linalg.norm(change - fraction * to_goal) < tolerance)
 
 
 def _interpolated(

@@ -64,7 +64,7 @@ class WeightSample(NamedTuple):
 
 class WeightSampler:
     """Reads the same indices of the `weights` each time, also after they have been moved or cast. Of a sharded weight, it
-    reads this rank's shard. It reads `num_values` of each tensor, or by default a number that falls as the tensors get more."""
+    reads this rank's shard. It reads `num_values` of each tensor. The default depends on the number of tensors."""
 
     def __init__(self, weights: Mapping[str, Tensor], num_values: int = 0) -> None:
         self.layout, self._num_values = SampleLayout({}, []), num_values
@@ -72,7 +72,7 @@ class WeightSampler:
 
     def watch(self, weights: Mapping[str, Tensor]) -> None:
         """Sample these from now on. The layout stays the same object unless their names or sizes differ."""
-        self.weights = {name: each for name, each in weights.items() if _is_readable(_local(each))}
+        self.weights = {name: each for name, each in weights.items() if is_readable(_local(each))}
         self._addresses = self._present_addresses()
         count = min(_MAX_NUMBERS, max(_MIN_NUMBERS, _TOTAL_NUMBERS // max(1, len(self.weights))))
         self._count = self._num_values or count
@@ -102,7 +102,7 @@ class WeightSampler:
 
     def take_like(self, name: str, gradient: Tensor) -> Tensor | None:
         """The values of a `gradient` at the sampled indices of its weight. None if it is batched, or has another layout."""
-        if name not in self.weights or not _is_readable(gradient) or not self.weights[name].is_contiguous():
+        if name not in self.weights or not is_readable(gradient) or not self.weights[name].is_contiguous():
             return None
         count, stride = self._count_and_stride(gradient)
         return gradient.detach().take(torch.arange(count, device=gradient.device) * stride).float()
@@ -130,7 +130,7 @@ def _local(tensor: Tensor) -> Tensor:
     return getattr(tensor, "_local_tensor", tensor)
 
 
-def _is_readable(tensor: Tensor) -> bool:
+def is_readable(tensor: Tensor) -> bool:
     """Whether it is a dense floating-point tensor with allocated storage. A tensor that `vmap` has batched has none."""
     if torch.nn.parameter.is_lazy(tensor) or not torch._C._has_storage(tensor):
         return False

@@ -11,7 +11,7 @@ import numpy as np
 from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS
 from p2pcodistill.core.observer.counting import UpdateCount
 from p2pcodistill.core.observer.history import PastSample, WeightHistory, differ
-from p2pcodistill.core.observer.lookahead import LookaheadDetector, interpolates_to
+from p2pcodistill.core.observer.lookahead import LookaheadDetector, is_between
 from p2pcodistill.core.observer.sampling import SampleLayout, Values
 
 _ROUNDING_ULPS = 4
@@ -132,7 +132,7 @@ class Timeline:
             and start is not None
             and num_steps <= self._started_step
             and not history.is_old(start)
-            and interpolates_to(start, history.samples, values_S, seen.rounding)
+            and is_between(values_S, history.samples[-1].values_S, start.values_S, seen.rounding)
         )
         if is_within_step:
             history.note_write(values_S, num_steps, is_rollback=False)

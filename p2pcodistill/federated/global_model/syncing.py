@@ -109,7 +109,7 @@ class Syncer:
         if self._plan.num_steps and not self._plan.budget_tokens:
             self._num_left = self._plan.num_steps - self._plan.first_step - step
         if ending:
-            self._replica.observer.look()
+            self._replica.observer.before_sending()
         is_overdue = bool(ending & self._due)
         self._due |= ending
         is_awaited = (
@@ -128,7 +128,7 @@ class Syncer:
         replica = self._replica
         is_last |= self._num_left == 0 or bool(self._plan.budget_tokens and self.orders.progress >= 1)
         if is_last := is_last and self.has_begun and not self._stop_vote.is_carried:
-            replica.observer.look()
+            replica.observer.before_sending()
             if replica.ranks.broadcast_object(bool(replica.observer.rollbacks(waits=False))):
                 self.sync(waits=True, is_last=True)
         replica.trained.after_step(is_last=is_last)
@@ -243,7 +243,7 @@ class Syncer:
             return
         replica.part.check_frozen()
         wants_importance, excess = self._needs(interval, turns, is_collective=is_collective)
-        replica.observer.look(is_final=is_final and is_updated)
+        replica.observer.before_sending(is_final=is_final and is_updated)
         is_rolled_back = replica.observer.rollback_check()
         exponents_N = self._read_importance(turns) if wants_importance and not is_final else None
         # Usually there is no excess. Early frames leave some, and so does the end, when other ranks can no longer sync.

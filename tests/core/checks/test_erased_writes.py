@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checks.erased_writes import ErasedWritesCheck
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 RATE, INTERVAL_STEPS, NUM_STEPS = 0.05, 8, 40
 Script = Callable[[Tensor], Iterator[None]]

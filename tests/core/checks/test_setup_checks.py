@@ -14,6 +14,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.codistiller import Codistiller
@@ -23,7 +24,6 @@ from p2pcodistill.core.group import host_memory
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 def join(model: nn.Module, *, is_global: bool = True, **options: Any) -> Codistiller:

@@ -10,11 +10,11 @@ import torch
 from core.codistill.scripted import EACH_STEP
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
-from p2pcodistill.simulation.board import MemoryBoard
 
 INPUTS = torch.eye(3)
 

@@ -20,7 +20,8 @@ def test_the_hooks_of_gradients_and_optimizers_only_read_outside_of_a_capture(is
     monkeypatch.setattr(devices, "torch", mock.Mock(compiler=torch.compiler, cuda=cuda))
     copied = []
     monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: copied.append(tensor) or tensor)
+    monkeypatch.setattr(late, "_sample", mock.Mock(wraps=late._sample))
     model(torch.ones(4)).sum().backward()
     torch.optim.SGD(model.parameters(), 0.1).step()
     late.close()
-    assert bool(copied) == bool(gradients.take()) == (not is_capturing)
+    assert late._sample.called == bool(copied) == bool(gradients.take()) == (not is_capturing)

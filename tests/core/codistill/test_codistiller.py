@@ -10,6 +10,7 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, joined, linear, reference_of
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.saved_state import unpack
@@ -22,7 +23,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
 )
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.board import MemoryBoard
 
 # --- the loss ------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.codistill.saved_state import unpack
@@ -19,7 +20,6 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTrie
 from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.report.comparison_figures import ArmFigures, _why_no_figure
 
 WAYS: dict[str, dict[str, Any]] = {

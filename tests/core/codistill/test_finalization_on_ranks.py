@@ -11,8 +11,8 @@ from core.codistill.test_finalization import Site
 from helpers.ranks import fork_ranks, run_ranks
 from torch.distributed.fsdp import fully_shard
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Sharded(Site):

@@ -7,9 +7,9 @@ import sys
 import pytest
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, joined, linear
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.telemetry.training_events import Evaluated, OnlyTeaches
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 @pytest.mark.parametrize(("logs_at", "expected"), [(None, [0.5]), (1, [7.0, 0.5]), (2, [7.0])])

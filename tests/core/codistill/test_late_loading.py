@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 TOKENS = torch.arange(8)
 
@@ -132,7 +132,8 @@ def test_neither_several_updates_nor_renormalised_embeddings_are_a_load() -> Non
     update(model)
     update(model)
     codistiller.step()
-    assert torch.equal(flat(model), flat(build(0)))
+    with codistiller.global_weights():
+        assert torch.equal(flat(model), flat(build(0)))
 
 
 def test_weights_that_are_loaded_after_waiting_count_as_training() -> None:

@@ -13,13 +13,13 @@ import torch
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 @pytest.fixture(autouse=True)

@@ -9,13 +9,13 @@ import torch
 from core.codistill.scripted import EACH_STEP
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from benchmarks.cost.fused_loss import copies_of_logits
 from p2pcodistill import HeadLogits
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.losses import head_logits
 from p2pcodistill.core.losses.head_logits import materialize
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_WORDS = 50
 TOKENS, TARGETS = torch.randint(NUM_WORDS, (2, 4, 37), generator=torch.Generator().manual_seed(0))

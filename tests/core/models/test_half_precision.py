@@ -16,6 +16,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -26,7 +27,6 @@ from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError, NoRoomError
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Habits(nn.Module):

@@ -17,13 +17,13 @@ from torch.jit._script import script
 from torch.jit._trace import trace  # as TensorBoard does: torch 2.16 no longer exports it
 from torch.nn.functional import cross_entropy
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly import joining
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models import hooks
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.filterwarnings("ignore:`torch.jit.")  # it is deprecated
 ROWS, LABELS = torch.randn(6, 4, generator=torch.Generator().manual_seed(0)), torch.arange(6) % 2

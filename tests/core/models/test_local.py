@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import p2pcodistill
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -28,7 +29,6 @@ from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
-from p2pcodistill.simulation.board import MemoryBoard
 
 HEAD = ["head.*"]
 INPUTS_BF = torch.randn(16, 6, generator=torch.Generator().manual_seed(0))

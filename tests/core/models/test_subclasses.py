@@ -10,12 +10,12 @@ from helpers.monai_support import needs_monai
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 INPUTS = torch.randn(8, 3, 4, 5, generator=torch.Generator().manual_seed(0))
 

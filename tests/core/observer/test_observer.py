@@ -15,12 +15,12 @@ from p2pcodistill.errors import ConfigError
 class Loop:
     """A regression on skewed targets. Every tenth step, the site adds other sites' work."""
 
-    def __init__(self, make_optimizer=None, *, width=16, dtype=torch.float32, judges_writes=True):
+    def __init__(self, make_optimizer=None, *, width=16, dtype=torch.float32, detects_rollbacks=True):
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(5, width), nn.Linear(width, 1)).to(dtype)
         self.optimizer = make_optimizer and make_optimizer(self.model.parameters())
         self.observer = UpdateObserver(
-            ModelPart(self.model), observes=True, judges_writes=judges_writes, min_updates=4
+            ModelPart(self.model), observes=True, detects_rollbacks=detects_rollbacks, min_updates=4
         )
         self.states, self.dtype = [copy.deepcopy(self.model.state_dict())], dtype
 
@@ -54,7 +54,7 @@ class Loop:
         return self
 
     def rollbacks(self):
-        self.observer.look()
+        self.observer.before_sending()
         return self.observer.rollbacks(waits=True)
 
     def put(self, state, names=None):
@@ -186,7 +186,7 @@ def test_a_late_or_slow_lookahead_is_refused_at_its_second_write(first, period):
 def test_momentum_by_hand_on_a_path_of_few_directions_is_no_lookahead(seed):
     torch.manual_seed(seed)
     model, inputs, targets = nn.Linear(1, 4), torch.randn(30, 1) + 1, torch.randn(30, 4)
-    observer = UpdateObserver(ModelPart(model), observes=True, judges_writes=True, min_updates=4)
+    observer = UpdateObserver(ModelPart(model), observes=True, detects_rollbacks=True, min_updates=4)
     velocities = [torch.zeros_like(each) for each in model.parameters()]
     for _ in range(30):
         model.zero_grad()
@@ -201,7 +201,7 @@ def test_momentum_by_hand_on_a_path_of_few_directions_is_no_lookahead(seed):
 def test_full_batches_may_converge_to_the_same_bits_in_each_interval(by_loading):
     torch.manual_seed(0)
     model, goal = nn.Linear(16, 1, bias=False), torch.randn(1, 16)
-    observer = UpdateObserver(ModelPart(model), observes=True, judges_writes=True, min_updates=4)
+    observer = UpdateObserver(ModelPart(model), observes=True, detects_rollbacks=True, min_updates=4)
     for step in range(1, 150):
         if by_loading:
             model.load_state_dict({"weight": model.weight.lerp(goal, 0.7)})
@@ -223,9 +223,9 @@ def test_a_guard_that_loads_in_place_of_the_optimizers_step_is_a_rollback():
     assert loop.run(1).rollbacks()
 
 
-@pytest.mark.parametrize("judges_writes", [False, True])
-def test_skipped_steps_do_not_count_although_the_script_writes_in_each(judges_writes):
-    loop, counts = Loop(adam, judges_writes=judges_writes), []
+@pytest.mark.parametrize("detects_rollbacks", [False, True])
+def test_skipped_steps_do_not_count_although_the_script_writes_in_each(detects_rollbacks):
+    loop, counts = Loop(adam, detects_rollbacks=detects_rollbacks), []
     for is_skipped in (True, True, True, False, True, True, False):
         loop.update = loop.backward if is_skipped else lambda: Loop.update(loop)
         loop.run(1, before=lambda _: decay(loop.model[0].weight.data))
@@ -262,10 +262,10 @@ def test_an_optimizer_with_slow_weights_is_refused_at_once():
         Loop(lambda weights: Ranger(weights, "slow_buffer")).run(1)
 
 
-@pytest.mark.parametrize("judges_writes", [False, True])
+@pytest.mark.parametrize("detects_rollbacks", [False, True])
 @pytest.mark.parametrize("fused", [False, True])
-def test_steps_that_a_grad_scaler_skips_do_not_count(judges_writes, fused):
-    loop = Loop(lambda weights: torch.optim.Adam(weights, fused=fused), judges_writes=judges_writes)
+def test_steps_that_a_grad_scaler_skips_do_not_count(detects_rollbacks, fused):
+    loop = Loop(lambda weights: torch.optim.Adam(weights, fused=fused), detects_rollbacks=detects_rollbacks)
     scaler, counts = torch.amp.GradScaler("cpu"), []
     for scale in (torch.inf, torch.inf, 1.0, torch.inf, 1.0, 1.0, 1.0):
         loop.backward(scaler.scale(torch.tensor(scale)))
@@ -276,13 +276,65 @@ def test_steps_that_a_grad_scaler_skips_do_not_count(judges_writes, fused):
     assert counts == [(0, False), (0, False), (1, True), (1, True), (2, True), (3, True), (4, False)]
 
 
+@pytest.mark.parametrize("detects_rollbacks", [False, True])
+@pytest.mark.parametrize("has_closure", [False, True])
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_nor_does_a_step_without_gradients(detects_rollbacks, has_closure, set_to_none):
+    loop = Loop(adam, detects_rollbacks=detects_rollbacks)
+    for step in range(8):
+
+        def closure(has_labels=step % 4 == 0):
+            loop.model.zero_grad(set_to_none)
+            return loop.backward() if has_labels else None
+
+        loop.optimizer.step(closure) if has_closure else (closure(), loop.optimizer.step())
+        loop.observer.after_step()
+    assert loop.observer.num_updates(8) == 2
+
+
+@pytest.mark.parametrize("detects_rollbacks", [False, True])
+def test_updates_that_call_no_hook_count_right_after_a_warm_up(detects_rollbacks):
+    """As in the replay of a CUDA graph."""
+    loop = Loop(adam, detects_rollbacks=detects_rollbacks).run(3)
+    loop.update = lambda: [perturb(each.data) for each in loop.model.parameters()]
+    assert loop.run(3).observer.num_updates(3) == 3
+
+
+def test_batched_gradients_are_not_sampled():
+    loop = Loop()
+    weights = [*loop.model.parameters()]
+    losses = loop.model(torch.rand(4, 5))[:, 0]
+    gradients = torch.autograd.grad(losses, weights, torch.eye(4), is_grads_batched=True)
+    for weight, by_example in zip(weights, gradients, strict=True):
+        weight.data -= 0.1 * by_example.mean(0)
+    loop.observer.after_step()
+    assert loop.observer.num_updates(1) == 1
+
+
+@pytest.mark.parametrize("num_inner_steps", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("by_loading", [False, True])
+@pytest.mark.parametrize("period", [1, 3])
+def test_reptile_is_neither_lookahead_nor_a_rollback(num_inner_steps, by_loading, period):
+    loop = Loop(sgd)
+    loop.update = lambda: [Loop.update(loop) for _ in range(num_inner_steps)]
+
+    def outer_step(step):
+        if step % period == 0:
+            state = {
+                name: each.lerp(loop.states[-1][name], 0.5) for name, each in loop.model.state_dict().items()
+            }
+            loop.model.load_state_dict(state) if by_loading else loop.put(state)
+
+    assert not loop.run(35, before=outer_step).rollbacks() and loop.observer.num_updates(4) == 4
+
+
 def test_nor_does_a_step_at_a_learning_rate_of_zero():
     assert Loop(lambda weights: torch.optim.Adam(weights, lr=0.0)).run(3).observer.num_updates(3) == 0
 
 
-@pytest.mark.parametrize(("make_optimizer", "judges_writes"), [(None, False), (None, True), (adam, True)])
-def test_nor_does_an_update_that_the_script_undoes(make_optimizer, judges_writes):
-    loop = Loop(make_optimizer, judges_writes=judges_writes).run(1)
+@pytest.mark.parametrize(("make_optimizer", "detects_rollbacks"), [(None, False), (None, True), (adam, True)])
+def test_nor_does_an_update_that_the_script_undoes(make_optimizer, detects_rollbacks):
+    loop = Loop(make_optimizer, detects_rollbacks=detects_rollbacks).run(1)
     loop.run(4, before=lambda _: loop.put(loop.states[1]))
     assert not loop.rollbacks() and loop.observer.num_updates(5) == 1
 

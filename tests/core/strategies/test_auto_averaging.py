@@ -13,6 +13,7 @@ from helpers.variants import in_soak
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.staging import CopyStream
@@ -35,7 +36,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.report.terminal.averaging import adoption_in_words
-from p2pcodistill.simulation.board import MemoryBoard
 
 CENTRES = 0.5 * torch.randn(4, 24, generator=torch.Generator().manual_seed(0))
 

@@ -12,6 +12,7 @@ from core.codistill.scripted import ScriptedExchange, reference_of
 from helpers.final_mean import try_final_mean
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -33,7 +34,6 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SchemaMismatchError
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import TrainingProgress
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller, Strategy
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models.rearrangement import rearrangements_of
@@ -26,7 +27,6 @@ from p2pcodistill.core.strategies.base import Batch
 from p2pcodistill.core.strategies.distillation.comparison import TeacherComparison
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WeightsAveraged, WorkerWarned
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.board import MemoryBoard
 
 Change = Callable[[Tensor], Tensor]
 LOOPS: dict[str, tuple[Change, int]] = {

@@ -10,12 +10,12 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.strategies.averaging.probation import Probation
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged, WeightsKept
-from p2pcodistill.simulation.board import MemoryBoard
 from tests.core.strategies.test_auto_averaging import CENTRES, Site, train
 
 

@@ -11,6 +11,7 @@ import torch
 from core.strategies.test_auto_averaging import Site, network, train
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Strategy, TeacherLoss
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.part import ModelPart
@@ -22,7 +23,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsAveraged,
     WeightsKept,
 )
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 def pair(weight: Any = "auto", *, other: dict[str, Any] | None = None, **options: Any) -> tuple[Site, Site]:

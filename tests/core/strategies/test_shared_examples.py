@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import schema_of
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -30,7 +31,6 @@ from p2pcodistill.core.strategies.shared_examples.predictions import (
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
-from p2pcodistill.simulation.board import MemoryBoard
 
 CPU = torch.device("cpu")
 EXAMPLES = torch.randn(300, 6, generator=torch.Generator().manual_seed(7))

@@ -11,6 +11,7 @@ from core.codistill.scripted import descend
 from helpers.variants import in_soak
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -25,7 +26,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.report.terminal.averaging import left_out_in_words
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 60
 

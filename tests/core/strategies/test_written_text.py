@@ -13,6 +13,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
@@ -22,7 +23,6 @@ from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.teachers.generation import TEMPERATURE, TextRunner
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.tasks.language_model.task import make_model
 
 OWN_BT = torch.arange(36).view(4, 9) % 4

@@ -10,13 +10,13 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import Strategy
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Block(nn.Linear):

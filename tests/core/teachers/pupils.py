@@ -10,11 +10,11 @@ from core.codistill.scripted import EACH_STEP
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.simulation.board import MemoryBoard
 
 ROWS = torch.randn(6, 3, generator=torch.Generator().manual_seed(0))
 IMAGES = torch.randn(2, 3, 4, 6, generator=torch.Generator().manual_seed(0))

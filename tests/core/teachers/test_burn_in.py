@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
@@ -19,7 +20,6 @@ from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersWeighed
 from p2pcodistill.core.validation.validator import Validator
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import torch.distributed as dist
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
-from p2pcodistill.simulation.board import MemoryBoard
 
 LOSSES = {2: 2.0, 4: 1.5, 7: 1.6}
 

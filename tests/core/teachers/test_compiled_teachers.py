@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models import compilation
 from p2pcodistill.core.models.compilation import only_ours_compiled
-from p2pcodistill.simulation.board import MemoryBoard
 
 # Both come from the compiler itself.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from core.strategies.test_auto_averaging import Site, network, train
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WeightsAveraged
 from p2pcodistill.core.validation.teacher_weights import MAX_AVERAGING_WEIGHT
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 def test_a_version_that_was_averaged_before_the_restart_keeps_the_limit() -> None:

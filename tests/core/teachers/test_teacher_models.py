@@ -9,6 +9,7 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, linear, reference_of
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -19,7 +20,6 @@ from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictio
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError, MalformedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 INPUTS = torch.randn(5, 3, generator=torch.Generator().manual_seed(0))
 

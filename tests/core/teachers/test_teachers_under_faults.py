@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
@@ -37,7 +38,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
 )
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.simulation.board import MemoryBoard
 from tests.core.losses.test_losses import AGGREGATIONS, LOSSES
 from tests.core.teachers.test_staleness import Clock
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.progress import TrainingProgress
@@ -21,7 +22,6 @@ from p2pcodistill.core.telemetry.state.ending import _unlearnt, has_declined_all
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, WorkerWarned
 from p2pcodistill.core.validation import trigger
 from p2pcodistill.report.site_result import figure_lines
-from p2pcodistill.simulation.board import MemoryBoard
 
 ROWS = torch.eye(2).repeat(50, 1)
 CLEAN = torch.arange(100) % 2

@@ -13,6 +13,7 @@ from helpers.variants import in_soak
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill import TeacherLoss
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -30,7 +31,6 @@ from p2pcodistill.core.validation.predictions import CachedPredictions
 from p2pcodistill.core.validation.repeats import RepeatDetector
 from p2pcodistill.core.validation.teacher_weights import MAX_WEIGHT
 from p2pcodistill.migrations import training_state
-from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.usefixtures("any_confidence")
 

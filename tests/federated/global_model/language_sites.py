@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
@@ -17,7 +18,6 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.federated.global_model.sparse.entries import read_entry
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_IDS, WIDTH, WINDOW, INTERVAL_STEPS = 128, 48, 16, 8
 _RANKS_V = torch.randperm(NUM_IDS, generator=torch.Generator().manual_seed(0)) + 1.0

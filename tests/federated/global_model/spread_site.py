@@ -17,6 +17,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -26,7 +27,6 @@ from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStor
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.sparse import storing
 from p2pcodistill.federated.global_model.training import weights
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS, SAVED_STEP = 24, 13
 LAUNCHES = {

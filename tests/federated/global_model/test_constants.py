@@ -11,13 +11,13 @@ import torch
 from federated.global_model.hospitals import draw
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Model(nn.Module):

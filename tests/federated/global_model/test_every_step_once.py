@@ -12,11 +12,11 @@ import torch
 from helpers.seeds import seeds
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 NAMES = ("a", "b", "c")
 NUM_STEPS, INTERVAL_STEPS = 45, 6

@@ -9,11 +9,11 @@ import torch.distributed as dist
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 12
 """More than those in which the ranks check their set-up together."""

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.config import FormerMembers, NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
@@ -28,7 +29,6 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.joining import roster_of
 from p2pcodistill.federated.privacy.guard import GuardedGlobalModel
-from p2pcodistill.simulation.board import MemoryBoard
 
 SITES = {"a": Site(classes=range(8)), "b": Site(classes=range(5), num_rows=60)}
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import torch
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.training_stats import FirstUpdates, TrainingStats
-from p2pcodistill.simulation.board import MemoryBoard
 from tests.federated.global_model.language_sites import (
     FREQUENCIES_V,
     INTERVAL_STEPS,

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.training.optimizer_state import reset_moments
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Quantised(Tensor):

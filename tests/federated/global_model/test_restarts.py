@@ -8,6 +8,7 @@ import pytest
 import torch
 from federated.global_model.hospitals import INTERVAL_STEPS, NUM_STEPS, Site, Student
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.updates import Updates
 from p2pcodistill.codistiller import Codistiller
@@ -20,7 +21,6 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersAwaited
 from p2pcodistill.federated.global_model.status import event_in_words
-from p2pcodistill.simulation.board import MemoryBoard
 
 NAMES = ("a", "b", "c")
 

@@ -20,6 +20,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.joining import join, make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack
@@ -31,7 +32,6 @@ from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.training.storages import ReusedStorages
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoints
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")

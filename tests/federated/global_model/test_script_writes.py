@@ -15,6 +15,7 @@ from helpers.marked_sites import INTERVAL, NAMES, NUM_STEPS, Run, Script, goes_b
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
@@ -23,7 +24,6 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.training import trained_weights
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 

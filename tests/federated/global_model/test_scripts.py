@@ -19,12 +19,12 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
 import p2pcodistill
+from benchmarks.board import MemoryBoard
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
-from p2pcodistill.simulation.board import MemoryBoard
 from tests.core.teachers.test_teachers_under_faults import EACH_STEP, Teachers
 from tests.federated.global_model.language_sites import (
     INTERVAL_STEPS,

@@ -20,6 +20,7 @@ from federated.global_model.language_sites import (
 from helpers.variants import in_soak
 from schedulefree import AdamWScheduleFree
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.strategies.optimizers import Optimizers
@@ -39,7 +40,6 @@ from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.status import shortfalls_of
 from p2pcodistill.federated.global_model.training.optimizer_state import clear_states
 from p2pcodistill.federated.global_model.training_stats import IntervalStats, TrainingStats
-from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Pair:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.board import MemoryBoard
 from benchmarks.sites.private_sites import prepare
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
@@ -25,7 +26,6 @@ from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
 from p2pcodistill.federated.privacy.config import PrivacyPlan, PrivacySpec
 from p2pcodistill.federated.privacy.ledger import write_ledger
 from p2pcodistill.federated.privacy.training import PrivateTraining
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent

@@ -11,13 +11,13 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions, predictions_of
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual import specs
 from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.examples import ExampleSplit, split_examples
