@@ -237,7 +237,7 @@ class ScriptRanks:
         may_restart = self._num_restarts < self._launches.group.max_restarts
         if self._launches.check_hang(busy_s, self._node.report, may_restart=may_restart):
             assert self._launch is not None and self._launch.script.fork is not None, "it is computing"
-            self._launch.script.fork.send_noticeal(signal.SIGKILL)  # which counts as a crash
+            self._launch.script.fork.send_signal(signal.SIGKILL)  # which counts as a crash
 
     def _fail_early(self, status: int) -> None:
         """Raise the error of an exit that fails the job right away. If another script hangs, the simulator would never reach
