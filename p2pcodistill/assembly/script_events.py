@@ -41,4 +41,5 @@ class FiguresAwaited(Event, name="figures-awaited"):
     @property
     def in_words(self) -> str:
         """For the node's output."""
-        return f"stays up to {self.timeout_s:,.0f} s (linger_s) for the last figures of {', '.join(map(named, self.members))}"
+        members = ", ".join(map(named, self.members))
+        return f"stays up to {self.timeout_s:,.0f} s (linger_s) for the last figures of {members}"

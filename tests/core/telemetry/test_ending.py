@@ -142,6 +142,14 @@ def test_an_absent_teacher_is_no_fault_if_there_was_another_but_one_that_does_no
     assert misfit.is_fault
 
 
+def test_a_site_whose_name_is_a_number_is_not_mistaken_for_the_value_of_a_key():
+    announced = VersionAnnounced("0", 1, 100, 10)
+    ending = ending_of(state_after(PUBLISHED, announced, start=started("0", "0")))
+    assert ending.shortfalls == (
+        Naming("learnt from site 0", "burn_in_steps of site 0", "max_upload_mbit of site 0"),
+    )
+
+
 def test_a_site_that_published_nothing_says_why():
     skipped = SnapshotSkipped(150, "non-finite", "a weight is not finite")
     ending = ending_of(state_after(SWAPPED, skipped))
