@@ -326,7 +326,7 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Manifest]:
     frames = _list_store(store)
     own = [manifest for manifest in frames if manifest.origin == origin]
     if not own:
-        held = ", ".join(sorted({manifest.origin for manifest in frames})) or "nobody"
+        held = ", ".join(map(named, sorted({manifest.origin for manifest in frames}))) or "nobody"
         asked = (
             f"{store} has no frames of {named(origin)},"
             if origin
@@ -335,9 +335,9 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Manifest]:
         raise UserError(f"{asked} {'but ' if origin else 'frames '}of {held}")
     chain = shortest_chain(own)
     if not chain:
-        raise UserError(f"{store} has no keyframe of {named(origin)}, so its frames cannot be decoded")
+        raise UserError(f"{store} has no keyframe of {named(own[0].origin)}, so its frames cannot be decoded")
     if chain[-1].log_length:
-        raise UserError(f"the frames of {named(origin)} are {_SPARSE}")
+        raise UserError(f"the frames of {named(own[0].origin)} are {_SPARSE}")
     for manifest in chain:
         if digest_chunks(frames[manifest], manifest.chunk_bytes) != manifest.chunk_digests:
             raise UserError(f"{frames[manifest]} is damaged: it does not match its manifest")
