@@ -87,8 +87,8 @@ class TrainingConfig(StrictModel):
     evaluation_interval_steps: PositiveInt = 50
     """Steps between evaluations on held-out data."""
     checkpoint_interval_steps: PositiveInt = 250
-    """Steps between training checkpoints, from which restarted workers resume. The last two are kept. With more than ten
-    million parameters, some are left out if writing them would take over a twentieth of the time."""
+    """Steps between training checkpoints, from which restarted workers resume. The last two are kept. For a large model,
+    some are left out to save time."""
     kept_checkpoint_interval_steps: PositiveInt | None = None
     """Also keep training checkpoints at multiples of this many steps (at most ten, evenly spread over the run), in case
     training goes wrong unnoticed. To go back to one, stop the node and delete the later ones from `training/` in the run

@@ -29,6 +29,8 @@ MAX_AVERAGED_HIDDEN_SHARE = 0.035
 """The same if weights are averaged: what copies lack would pull all sites back to their start. With as much rounding on top,
 they hold 95%."""
 _NEAR_SHARE = 0.25
+"""Weights that have moved by less than this fraction of their magnitude (rms) are worth sending as a difference from the
+initial ones."""
 _TOLERANCE = 1e-4
 """Processors differ in the last bits of random numbers, and frames round."""
 _LAST_MARK = 0xA5

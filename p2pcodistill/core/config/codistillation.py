@@ -24,6 +24,7 @@ FEWEST_EXCHANGES = 15
 """A site that waits stands still for a weak link rather than make fewer, unless it sets `min_exchanges`."""
 CHOSEN_PACE = frozenset({"exchange_interval_steps", "min_exchanges"})
 USUAL_BURN_IN_STEPS = 200
+"""As in the paper, a burn-in avoids distilling from untrained teachers, and keeps the models diverse."""
 MIN_INTERVAL_STEPS = 4
 """The difference of two checkpoints that are one update apart is the gradient of one batch, which shows its rows."""
 
@@ -40,31 +41,27 @@ class CodistillationConfig(StrictModel):
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
     start from its weights and step."""
     shares_initial_weights: bool | None = None
-    """Whether neighbours may fetch this site's initial weights, so that those with the same initialisation only
-    download the difference from it. none: only if the site publishes after its first few updates anyway, as with
-    `--average --wait` if the file does not set `exchange_interval_steps`."""
+    """Whether neighbours may fetch this site's initial weights, which saves traffic if they have the same. none: only if
+    the site publishes after its first few updates anyway, as with `--average --wait` if the file does not set
+    `exchange_interval_steps`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
-    """Steps before distillation starts. As in the paper, this avoids distilling from untrained teachers, and keeps the
-    models diverse. If this key is not set, a run of known length publishes checkpoints after a tenth of its steps at
-    the latest, and distillation with fitted weights starts once the student overfits or a teacher has a clearly lower
+    """Steps before distillation starts, so that no untrained teacher is used. If this key is not set, a short run has
+    fewer, and distillation with fitted weights starts once the student overfits or a teacher has a clearly lower
     validation loss. It is 0 with `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
-    """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any. Setting
-    this key also means that the first checkpoint is sent in full, and not as a difference from common initial weights,
-    unless `shares_initial_weights = true`. At least four updates lie between two checkpoints, except before the last
-    one, unless this key is below 4."""
+    """Steps between published checkpoints. Setting this key also changes the defaults of `min_exchanges` and
+    `shares_initial_weights`. Below 4, it overrides the minimum of four updates between two checkpoints, which then reveal
+    more."""
     wait_s: NonNegativeFloat = 0.0
-    """Timeout for waiting for the neighbours. The site waits for them at the start, whenever it is ahead of them in
-    progress, and for their final weights. It stops waiting for a neighbour that makes no progress for this long.
-    Neighbours learn the site's number of steps. 0: never wait while training."""
+    """Timeout for waiting for the neighbours. The site waits whenever it is ahead of one, until that neighbour has made
+    no progress for this long. Neighbours learn the site's number of steps. 0: never wait while training."""
     min_exchanges: NonNegativeInt = 0
-    """Allow the exchange interval to be shortened, down to four steps, so that a run has at least this many exchanges.
-    It applies with `wait_s`, and to members of a global model whose numbers of steps differ by an interval or more.
-    With `wait_s` in this table or with `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0:
-    never shorten it. On a slow link, a site with `wait_s` pauses its training to get 15 exchanges, or as many as its
-    file gives here, unless that is 0."""
+    """Allow the exchange interval to be shortened, down to four steps, so that a run has at least this many exchanges; 0:
+    never. It applies with `wait_s`, and in a global model whose members' numbers of steps differ. With `wait_s` or
+    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. A number that you set here is also
+    reached on a slow link, by pausing if the site has `wait_s`."""
     weight: NonNegativeFloat | Literal["auto", "fitted"] = "auto"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher's weight is fitted
     on this site's validation data. `auto`: the same, but with `averaging_share = "auto"`, a neighbour that is averaged
@@ -91,11 +88,11 @@ class CodistillationConfig(StrictModel):
     """Divides the student's and the teachers' logits in the distillation loss, which is then multiplied by the square of the
     temperature; the paper uses 1."""
     agreement_interval_steps: PositiveInt = 5
-    """Steps between the ranks' votes on switching to new teacher checkpoints and on stopping; steps of more than two
-    seconds are each followed by a vote."""
+    """Steps between the ranks' votes on switching to new teacher checkpoints and on stopping. Slow steps are each
+    followed by a vote."""
     teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
-    """How the teachers' parameters are kept in memory, however they were sent. `float32`: as exactly as in the student's
-    own dtypes, which takes two bytes for the matrices that autocast casts."""
+    """How the teachers' parameters are kept in memory, however they were sent. `float32`: as exactly as the student's
+    own."""
     teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
     """Teachers only run on this fraction of each batch, its first examples. With 0.5, they add about two thirds as much
     time to a step, and the student learns almost as much from them."""
@@ -250,9 +247,8 @@ class FramesConfig(StrictModel):
     target_error: Annotated[float, Field(gt=0, lt=1)] = 0.11
     """Constant quality: the rms error of the weights that students decode, relative to the rms of the weights."""
     device: Literal["cpu", "model"] = "cpu"
-    """Where the sender keeps its snapshot and reference. A GPU makes the frames either way. `model`: beside the model
-    on the GPU, which takes 1.5 times the memory of the weights; then only the quantised codes are copied to the
-    host."""
+    """Where the sender keeps its snapshot and reference. `model`: on the GPU, which saves transfers, and takes 1.5 times
+    the memory of the weights there."""
     delta_budget_bytes: PositiveInt | None = None
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
 

@@ -59,8 +59,8 @@ class GroupConfig(StrictModel):
     num_threads: PositiveInt = 1
     """CPU threads of each rank. If this is not set, an exported `OMP_NUM_THREADS` counts, as under torchrun."""
     script: Path | None = None
-    """Your own training script, which calls `p2pcodistill.join`, in place of the reference loop; torchrun runs several
-    ranks. It starts in the folder in which the node was started, and finds the run folder in `P2PCODISTILL_RUN_FOLDER`."""
+    """Your training script, which calls `p2pcodistill.join`, in place of a built-in task. It starts in the folder in
+    which the node was started, and finds the run folder in `P2PCODISTILL_RUN_FOLDER`."""
     module: str | None = None
     """In place of `script`: a module that is started as by `python -m`, such as `lab.train`."""
     script_arguments: tuple[str, ...] = ()
@@ -77,12 +77,12 @@ class GroupConfig(StrictModel):
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0
-    """Delay before the first restart. It doubles with each further restart, up to 60 s."""
+    """Delay before the first restart. It doubles with each further one."""
     hang_timeout_s: NonNegativeFloat = 10_800.0
     """Restart workers that have not completed a step for this long. Evaluations, and everything before the first step, must
     take less. 0: never."""
     stop_grace_s: PositiveFloat = 270.0
-    """How long the ranks have to agree on a step, write a checkpoint and exit before they are killed. The service files in
+    """How long the ranks have to agree on a step, write a checkpoint and exit before they are killed. The files in
     nodes/services allow for this default."""
 
     @model_validator(mode="after")
@@ -209,9 +209,9 @@ class CoreConfig(StrictModel):
     """The most TCP connections that carry frames between this site and one peer; one more carries control messages. Lower
     it if a proxy or a firewall limits connections."""
     linger_s: NonNegativeFloat = 600.0
-    """How long a finished site keeps serving its last checkpoint to students that are still training, counted from the last
-    chunk that any of them received. Unless it sets this key, a site that only teaches waits without a limit for
-    students that it has never served."""
+    """How long a finished site keeps serving its last checkpoint to students that are still training, counted from the
+    last transfer. Unless it sets this key, a site that only teaches waits without a limit for students that it has never
+    served."""
     metrics_port: Annotated[int, Field(ge=0, le=65535)] | None = None
     """Port that answers HTTP requests for a page of all members (`/`), `/metrics` (Prometheus) and `/ready`; none: there
     is none."""

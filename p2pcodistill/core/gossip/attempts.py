@@ -30,6 +30,7 @@ from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.errors import RefusedError, SignatureError
 
 MAX_HOPS = 8
+"""The flag that an attempt is running travels over at most this many sessions, so that it cannot circulate for ever."""
 MAX_UPDATES_PER_S, MAX_BURST_UPDATES = 2.0, 50.0
 """How often news is written to disk and sent unasked, however fast a teacher changes its mind."""
 

@@ -25,6 +25,7 @@ Compile: TypeAlias = Callable[[Any], Any]
 """`torch.compile` with some settings."""
 
 _MIN_GRAPHS = 32
+"""Dynamo's `recompile_limit` is raised to this, because teachers and mixtures need graphs of their own."""
 _suspended: list[tuple[Any, Any]] = []
 """For each `only_ours_compiled` that is in force: its stance, and the one that it has replaced."""
 

@@ -25,11 +25,13 @@ _GROWTH_FACTOR = 4
 FULL_STREAM_BYTES = 1_250_000
 """In a round trip. It is half of what such a buffer carries, since further streams take a while to connect and speed up."""
 _THIN_BYTES_PER_S = 50e6 / 8
+"""Up to this rate, the link is taken to be the limit, and not the buffers of its streams."""
 _START_BYTES_PER_S = 1e6
 """The rate that is assumed until the first receipt, and for the slow start after a pause."""
 _MAX_ROUND_TRIPS = 2.0
 """How far ahead one of several streams is given work. If it then slows down, the end of the frame waits for it."""
 _TRIAL_S, _TRIAL_ROUND_TRIPS = 3.0, 30
+"""Where losses cannot be seen, a number of streams is tried for at least this long, so that TCP can reach its full rate."""
 _TRIAL_GAIN = 1.3
 _MIN_LOSSY_BYTES = 12_000
 """In a round trip. A stream carries so much even if 2 % of its packets are lost, so a slower link is just thin."""

@@ -51,6 +51,7 @@ MARK = b"kept-weights-of:"
 MIN_HEARTBEAT_S = 5.0
 HEARTBEAT_PER_MEMBER_S = 0.5
 MIN_PATIENCE_BEATS = 4
+"""However short the timeout is, a member may miss a few heartbeats before it is left out."""
 _SUBSCRIBING_S = 10.0
 """A peer subscribes right behind its hello. One that has not done so after this time never will."""
 _NOTHING_KEPT = "no weights were sent for cross_site: call codistiller.finish() after the last update"

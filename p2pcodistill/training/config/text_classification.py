@@ -62,8 +62,8 @@ class TextClassificationConfig(DataSource):
     format: TableFormat = TableFormat()
     """How the tables were saved, if they leave it open; see `[task.format]`."""
     max_tokens: Annotated[int, Field(ge=8)] | None = None
-    """Cut longer texts after this many tokens; by default, after 256, 512 or 1024, whichever first leaves 99 % of the site's
-    texts whole. Models also have a limit of their own."""
+    """Cut longer texts after this many tokens; by default, after 256 to 1024, depending on the site's texts. Models also
+    have a limit of their own."""
     pooling: Literal["auto", Pooling] = "auto"
     """What the last layer reads of a text: the `mean` or `max` over its tokens, the `first` or `last` one, or what the
     `model`'s own classifier in transformers reads. `auto`: what an encoder of sentence-transformers was trained to, and

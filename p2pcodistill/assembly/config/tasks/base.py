@@ -79,7 +79,7 @@ class DataSource(StrictModel):
     """Files or folders to evaluate on; empty: a part of `data`, which is then not trained on."""
     held_out_half: Literal["first", "second"] | None = None
     """Evaluate on this random half of the held-out data, and fit distillation weights on the other; none: both use all.
-    The data are then loaded twice. Groups stay whole, except in a language model's text."""
+    Groups stay whole, except in a language model's text."""
     shards: tuple[NonNegativeInt, ...] = ()
     """Which of the `num_shards` parts of the data this site trains on, counted from 0; empty: all parts of `data`, or
     this site's part of the data that comes with the task."""

@@ -18,6 +18,7 @@ RECOVERED_RATIO = 1.5
 HOP_S = 0.02
 """What a peer needs to store a frame and announce it. A shorter wait is not worth a detour."""
 _QUEUE_ROUND_TRIPS = 3
+"""A source is asked for as many chunks as it delivers in this many round trips, which keeps its link busy."""
 _MEMORY_S = 4.0
 _MIN_KEPT = 0.3
 """How much the past still counts after a long pause."""

@@ -22,6 +22,8 @@ _MAX_DEVIATIONS = 20.0
 _MAX_DISTANCE = 3.0
 """Means that are more standard deviations apart than this suggest different units."""
 _MAX_RATIO, _MAX_SPREAD_RATIO = 3.0, 5.0
+"""A mean and a spread that both differ by the first factor suggest another unit. A spread that differs by the second
+suggests a code for missing values, such as 999."""
 _SURE_RATIO, _SURE_SKEWED_RATIO = 8.0, 50.0
 """Other people may have three times the mean and the spread, as adults have beside children, but hardly so many times.
 Skewed columns differ far more, as CRP or the length of a stay do between a practice and intensive care."""

@@ -12,6 +12,7 @@ from typing import Literal
 
 MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar", ".h5", ".onnx")
 MAX_COPIED_BYTES = 64 << 20
+"""A file that the script changes in place is copied up to this size. Each run would need its own copy of a larger one."""
 CACHES = {".cache", "__pycache__"}
 _WEIGHTS = re.compile(rb'PK\x03\x04.*/data\.pkl|\x80\x02\x8a\x0a|.{4}\0{4}\{"|\x89HDF|GGUF', re.DOTALL)
 """The two formats of `torch.save`, safetensors, HDF5 and GGUF."""
