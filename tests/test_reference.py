@@ -1,5 +1,5 @@
 """The page `docs/reference/python.md` lists what users may call, each with its arguments, result and errors. What the
-manual of 0.13.0 shows keeps working."""
+manual of 0.14.0 shows keeps working."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def test_a_change_of_arguments_that_breaks_a_call_is_found(arguments: str, is_ta
 
 def test_what_the_reference_has_shown_still_exists_and_takes_the_same_arguments() -> None:
     broken = []
-    for line in (ROOT / "tests/shown_in_0_13_0.txt").read_text().splitlines()[1:]:
+    for line in (ROOT / "tests/shown_in_0_14_0.txt").read_text().splitlines()[1:]:
         path, is_called, arguments = f"p2pcodistill.{line.removesuffix(')')}".partition("(")
         home, _, name = path.rpartition(".")
         owner = pkgutil.resolve_name(home)
