@@ -40,7 +40,6 @@ _TIMED = {
     "rehearsal",
     "versus_torchft",
     "wan_goodput",
-    "weak_links",
 }
 """Benchmarks whose rows a busy machine can change: they show times, or depend on how late real nodes' frames come."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from examples.cifar10 import Learner
 class PhotoSite(Learner):
     """It reads its photos and settings from the .npz file beside `result`."""
 
-    def __init__(self, result: Path, join: Any = None) -> None:
+    def __init__(self, result: Path) -> None:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         with np.load(result.with_suffix(".npz")) as stored:
@@ -35,7 +34,7 @@ class PhotoSite(Learner):
         self._work = Work()
 
         def watched(model: torch.nn.Module, **options: Any) -> Any:
-            return (join or p2pcodistill.join)(self._work.watch(model), **options)
+            return p2pcodistill.join(self._work.watch(model), **options)
 
         torch.manual_seed(settings["start_seed"])
         super().__init__(
@@ -66,10 +65,10 @@ class PhotoSite(Learner):
         self._result.write_text(json.dumps(self.accuracies(*self._test_set) | more))
 
 
-def worker(make_site: Callable[[Path], PhotoSite] = PhotoSite) -> None:
+def worker() -> None:
     """Train under a node. The sites begin together."""
     result = Path(sys.argv[1])
-    site = make_site(result)
+    site = PhotoSite(result)
     result.with_suffix(".ready").touch()
     while not all(each.with_suffix(".ready").exists() for each in result.parent.glob("*.npz")):
         time.sleep(0.05)
@@ -79,11 +78,11 @@ def worker(make_site: Callable[[Path], PhotoSite] = PhotoSite) -> None:
     site.test()
 
 
-def flower_client(result: Path, address: str, make_site: Callable[[Path], PhotoSite] = PhotoSite) -> None:
+def flower_client(result: Path, address: str) -> None:
     """Train for one interval in each round, and keep the optimizer's state. The last round only brings the final model."""
     from benchmarks.learning.flower_peer import take_part
 
-    site = make_site(result)
+    site = PhotoSite(result)
     buffers = [each for each in site.model.buffers() if each.is_floating_point()]
     arrays = [each.detach().numpy() for each in (*buffers, *site.model.parameters())]
     num_steps, interval_steps = site.settings["num_steps"], site.settings["interval_steps"]

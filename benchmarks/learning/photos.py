@@ -50,8 +50,6 @@ class Job:
     """The least time of a step at the first site, and at the others. With it, a run's time shows who waits for whom."""
     rate: float = cifar10.Learner.learning_rate
     momentum: float = 0.0
-    width: int = 0
-    """Of the layers that `wide_photo_site` adds."""
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -117,7 +115,6 @@ def deal(folder: Path, data: dict[str, Any], job: Job, seed: int, *, pools: bool
             learning_rate=job.rate,
             num_steps=job.num_steps,
             interval_steps=job.interval_steps,
-            width=job.width,
             step_ms=job.step_ms[index > 0],
         )
 

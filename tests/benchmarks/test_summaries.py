@@ -29,7 +29,6 @@ NO_BENCHMARKS = {
     "many_sites_trainer_site",
     "natural_site",
     "photo_site",
-    "wide_photo_site",
     "hivemind_peer",
     "torchft_peer",
 }
