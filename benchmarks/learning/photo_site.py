@@ -22,7 +22,7 @@ from examples.cifar10 import Learner
 class PhotoSite(Learner):
     """It reads its photos and settings from the .npz file beside `result`."""
 
-    def __init__(self, result: Path) -> None:
+    def __init__(self, result: Path, join: Any = None) -> None:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         with np.load(result.with_suffix(".npz")) as stored:
@@ -34,7 +34,7 @@ class PhotoSite(Learner):
         self._work = Work()
 
         def watched(model: torch.nn.Module, **options: Any) -> Any:
-            return p2pcodistill.join(self._work.watch(model), **options)
+            return (join or p2pcodistill.join)(self._work.watch(model), **options)
 
         torch.manual_seed(settings["start_seed"])
         super().__init__(
