@@ -23,6 +23,7 @@ MAX_UNCERTAIN_WEIGHT, MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS = 0.25, 0.5
 """The bounds for a fit on at most `_FEW_POSITIONS`, where noise often decides which model is better. A regression target
 carries more information about a model than a class label."""
 _FEW_POSITIONS, _ENOUGH_POSITIONS = 48, 128
+"""Between these numbers of validation positions, the bound rises linearly to `MAX_WEIGHT`, as the noise of a fit falls."""
 ODDS = (0.25, 1.0, 2.0)
 """The candidate odds for each teacher, besides 0."""
 _TIE = 1e-5

@@ -28,6 +28,8 @@ from p2pcodistill.core.validation.predictions import LabelLoss
 
 GAP = 0.05
 LEAD = 0.05
+"""Relative differences between losses; see the module's docstring. A smaller one may be noise, and distillation slows down
+a student that neither overfits nor lags."""
 _MIN_GAP = -0.5
 """A relative gap below this means that the training and validation losses are not comparable, as with a large margin or
 heavy augmentation."""
