@@ -22,6 +22,8 @@ REFUSAL = (
     "each of its steps: use its inner optimizer alone"
 )
 _MAX_PERIOD_STEPS = 32
+"""The longest period that is detected at once. With a longer one, the first step of the slow weights counts as a
+rollback."""
 WATCHED_STEPS = 2 * _MAX_PERIOD_STEPS
 """Some implementations only copy their slow weights at the end of the first period."""
 _MIN_FRACTION, _MAX_FRACTION = 0.09, 0.91

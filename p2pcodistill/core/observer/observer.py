@@ -312,7 +312,8 @@ class UpdateObserver:
                 self._timeline.rollbacks.pop(name, None)
 
     def rollback_check(self) -> Callable[[], bool]:
-        """After `before_sending`: a function for any thread that waits for a GPU, and returns whether there is a rollback."""
+        """After `before_sending`: a function that waits for a GPU, on any thread, and returns whether there is a
+        rollback."""
         copies, num_samples = [copy for _, copy in self._in_transfer], self._num_samples
 
         def is_rolled_back() -> bool:
@@ -343,6 +344,8 @@ class UpdateObserver:
 
     def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
         """See `StepListener`."""
+        if self._has_loaded and not self._num_steps and self._part is not None and not self._part.is_sharded:
+            self._find_weights()  # loading may have assigned new parameters
         if (first_weight := self._first_weight(optimizer)) is None:
             return
         step = self._step

@@ -287,14 +287,10 @@ class GlobalModel(Collaboration):
 
     def before_finish(self) -> None:
         if not self.stop_requested:
-            if (
-                not self.syncer.has_begun
-            ):  # the global model is about to replace updates that no `step` has followed
-                has_updates = self._replica.ranks.broadcast_object(
-                    self._replica.observer.end_trailing_updates() > 0
-                )
-                if has_updates:
-                    self.save_uncontributed()
+            # After a restart without any `step`, the global model is about to replace whatever the script has trained.
+            ranks, observer = self._replica.ranks, self._replica.observer
+            if not self.syncer.has_begun and ranks.broadcast_object(observer.end_trailing_updates() > 0):
+                self.save_uncontributed()
             self.syncer.has_published_last = self._replica.ranks.broadcast_object(
                 self.syncer.has_published_last
             )

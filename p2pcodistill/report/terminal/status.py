@@ -229,6 +229,8 @@ class SiteStatus:
         if state.sums and state.sums.lacking_in_words:
             yield "warning", state.sums.lacking_in_words
         of = "" if state.num_steps is None else f" of {state.num_steps}"
+        if state.has_finished and state.loop_ended and 0 < state.step < (state.num_steps or 0):
+            of += f" ({(state.num_steps or 0) - state.step} missing)"
         if state.budget is not None:
             of = f", {state.budget.in_words}"
         throughput = throughput_of(state, self.now_s)

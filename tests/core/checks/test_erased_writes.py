@@ -18,7 +18,8 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
-RATE, INTERVAL_STEPS, NUM_STEPS = 0.05, 8, 40
+RATE, INTERVAL_STEPS, NUM_STEPS = 0.03, 8, 40
+"""The gradient at the written weights undoes a further `RATE` of a write, which has to stay below the check's tolerance."""
 Script = Callable[[Tensor], Iterator[None]]
 """Makes one update of a weight whenever it is resumed."""
 

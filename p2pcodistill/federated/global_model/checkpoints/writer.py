@@ -39,6 +39,7 @@ from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.vectors import is_large
 
 MAX_GAP_S = 1800.0
+"""The longest regular gap between two checkpoints, which limits how much good training a rollback discards."""
 GAP_SHARE = 0.1
 """A young launch writes a checkpoint whenever it has become older by this share."""
 MAX_TIME_SHARE = 0.02

@@ -29,6 +29,8 @@ from p2pcodistill.federated.global_model.training_stats import TrainingStats
 CLIP_RATIO = 1.5
 """A pseudo-gradient is clipped to this many times the usual length."""
 OUTLIER_RATIO = 2.0
+"""A pseudo-gradient of over this many times the usual length is an outlier, unless most members have one like it, as after
+a change of the learning rate."""
 MAX_DROPPED = 4
 """Further outliers in a row may be a wanted change. They go in at `DAMPED_RATIO` of the usual length."""
 DAMPED_RATIO = 0.2

@@ -11,6 +11,8 @@ from p2pcodistill.federated.global_model.sparse.entries import MAX_SHARED_BYTES
 _SHORT_INTERVALS = 16
 """At a density of 0.03, the steps of seven members in this time are about as large as a checkpoint."""
 _LONG_INTERVALS = 128
+"""Unless a member serves its sum, a site that has missed steps can only catch up from the logs, so these reach back
+further."""
 _NEGLIGIBLE_BYTES = 64 << 20
 _MAX_FRAMES = MAX_SERIES_CHAIN_FRAMES // 2
 
