@@ -316,6 +316,7 @@ def test_the_example_of_restarts_does_not_begin_anew_with_another_number_of_rank
     assert not (tmp_path / "checkpoints-of-1-ranks").exists()
 
 
+@pytest.mark.in_ci("ddp", "fsdp")
 @pytest.mark.parametrize("name", ["ddp", "restarts", "fsdp", "accelerate_loop", "lightning_module"])
 def test_an_example_that_resumes_takes_a_corrected_learning_rate(name: str, tmp_path: Path) -> None:
     """Each trains alone for two steps, and then for two more with another rate."""

@@ -139,6 +139,7 @@ def test_the_decay_reaches_the_optimizer(tmp_path: Path) -> None:
     assert norms[1] < 0.95 * norms[0]
 
 
+@pytest.mark.soak
 def test_sites_on_photos_run_at_real_nodes(kept: kept_runs.KeptRuns) -> None:
     job = price.Job(100, (0.005,), (0.1,), ("cifar10", "cifar10"), num_steps=40)
     chosen = dict.fromkeys(("baseline", "averaged", "global"), *job.grid)

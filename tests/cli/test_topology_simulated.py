@@ -138,6 +138,7 @@ def test_every_named_graph_is_simulated() -> None:
     assert {spec.partition(":")[0] for spec in GRAPHS} >= named._GENERATORS.keys()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("spec", GRAPHS)
 def test_peers_and_bytes_of_an_exchange(spec: str, mode: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -97,6 +97,7 @@ class Ring:
         return [event for event in self.events if isinstance(event, kind)]
 
 
+@pytest.mark.in_ci("options0-0", "options3-2")
 @pytest.mark.parametrize(
     ("options", "num_copies"),
     [

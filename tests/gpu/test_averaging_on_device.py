@@ -72,6 +72,7 @@ class Pair:
         return sum(isinstance(event, WeightsAveraged) for event in self.events)
 
 
+@pytest.mark.in_ci("12")
 @pytest.mark.parametrize("num_tensors", [2, 12])
 def test_an_exchange_has_few_waits_and_only_uploads_on_training_s_stream(
     gpu: Machine, num_tensors: int

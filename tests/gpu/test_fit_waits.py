@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("skill", [1, 3, 40])
 @pytest.mark.parametrize(("way", "max_waits"), [("function", 30), ("batches", 26), ("criterion", 84)])
 def test_the_search_for_a_temperature_adds_no_wait(

@@ -75,6 +75,7 @@ def bits(tensors: dict[str, Tensor]) -> dict[str, bytes]:
     return {name: raw_bytes(each).cpu().numpy().tobytes() for name, each in tensors.items()}
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("on_device", [False, True], ids=["pinned", "on the device"])
 @pytest.mark.parametrize(
     "config",
@@ -203,6 +204,7 @@ def test_frames_need_no_kernel_that_join_has_not_loaded(gpu: Machine, on_device:
     assert gpu.kernels - loaded == set()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("num_layers", [3, 24])
 @pytest.mark.parametrize("max_weights", [None, 2000], ids=["whole", "in fragments"])
 def test_training_neither_waits_for_an_exchange_nor_carries_it(

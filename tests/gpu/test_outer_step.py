@@ -124,6 +124,7 @@ def test_members_on_a_gpu_and_on_a_cpu_add_up_the_same_bits(way: str) -> None:
     )
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("way", WAYS)
 def test_it_needs_no_kernel_that_has_not_been_loaded(gpu: Machine, way: str, dtype: torch.dtype) -> None:

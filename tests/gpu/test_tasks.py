@@ -127,6 +127,7 @@ def test_no_task_is_left_out():
     assert TABLES.keys() == TASKS.keys()
 
 
+@pytest.mark.in_ci("language-model", "images", "text-classification", "table")
 @pytest.mark.parametrize(
     "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
 )
@@ -226,6 +227,7 @@ def train(sites, folder, case, **tables):
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
 
 
+@pytest.mark.in_ci("table", "chat")
 @pytest.mark.parametrize("name", wards.NAMES)
 def test_a_site_trains_with_differential_privacy(name, sites, tmp_path):
     """Each step waits for the device, to check that nothing but the noisy gradient changes the model."""

@@ -1,6 +1,7 @@
 """Variants of a slow test that CI leaves to `make soak`.
 
 With the mark `each_value_once`, CI runs each value of each `parametrize` once, and not all their combinations.
+With the mark `in_ci`, it only runs the cases with the given ids.
 """
 
 from collections import Counter, defaultdict
@@ -38,6 +39,8 @@ def covering(cases: Sequence[Sequence[str]]) -> set[int]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     functions = defaultdict(list)
     for item in items:
+        if (named := item.get_closest_marker("in_ci")) and item.callspec.id not in named.args:
+            item.add_marker(pytest.mark.soak)
         if item.get_closest_marker(MARK) and not item.get_closest_marker("soak"):
             functions[item.nodeid.partition("[")[0]].append(item)
     for cases in functions.values():

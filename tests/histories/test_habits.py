@@ -16,6 +16,7 @@ from p2pcodistill.results.kept import KeptModel
 from p2pcodistill.results.unkept import UnkeptWeights
 
 
+@pytest.mark.in_ci("0", "1", "2")
 @pytest.mark.parametrize("seed", range(6))
 def test_a_history(seed: int) -> None:
     assert habits.broken(habits.Play(habits.draw(seed))) == {}

@@ -106,6 +106,20 @@ def test_a_site_that_has_joined_the_losing_side_says_that_it_drops_its_open_inte
     assert any("drops its open interval" in text for _, text in play.record.said)
 
 
+@pytest.mark.in_ci(
+    "0",
+    "own-frames-fetched-twice",
+    "leaver-with-another-model",
+    "loser-without-its-folder",
+    "checkpoint-before-the-last-turn",
+    "two-backups-in-a-row",
+    "late-step-in-a-confirmed-model",
+    "cut-that-passes-for-a-slow-link",
+    "sum-that-is-given-up-beside-a-sparse-loser",
+    "sparse-step-that-only-a-training-checkpoint-counts",
+    "stalled-link-before-the-end",
+    "dense-loser-that-is-away",
+)
 @pytest.mark.parametrize(
     "seed",
     [

@@ -54,6 +54,7 @@ async def stopped_pair(sites, monkeypatch, number, keys, *arguments):
     return berlin, lagos
 
 
+@pytest.mark.in_ci("changed")
 @pytest.mark.parametrize(
     ("number", "is_changed", "arguments", "why"),
     [

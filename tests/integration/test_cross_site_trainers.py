@@ -66,6 +66,7 @@ torch.save(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
 """
 
 
+@pytest.mark.in_ci("transformers")
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 async def test_the_consensus_is_the_mean_of_the_best_checkpoints(sites, library):
     (sites.folder / "train.py").write_text(COMMON + (LIGHTNING if library == "lightning" else TRANSFORMERS))

@@ -26,6 +26,7 @@ def imagenet_on_digits(file: Path, folder: Path) -> Path:
     return small
 
 
+@pytest.mark.in_ci("imagenet", "chats")
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_both_sites_end_without_a_warning(
     file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

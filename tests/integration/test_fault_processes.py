@@ -26,6 +26,7 @@ def nothing_is_left() -> Iterator[None]:
     assert left == [], f"processes outlived the simulation: {left}"
 
 
+@pytest.mark.soak
 def test_two_sites_are_cut_off_and_find_each_other_again(tmp_path: Path) -> None:
     run = FaultRun(
         tmp_path,

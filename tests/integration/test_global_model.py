@@ -53,6 +53,7 @@ async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
     assert tokyo.all("models-compared")[-1]["losses"]["own"] and (tokyo.run_folder / "own-model").is_dir()
 
 
+@pytest.mark.in_ci("fsdp-plain")
 @pytest.mark.parametrize(
     ("kinds", "size"),
     [

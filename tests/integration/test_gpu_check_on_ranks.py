@@ -26,6 +26,7 @@ def test_a_check_passes_under_torchrun(capfd: pytest.CaptureFixture[str]) -> Non
     assert gpu_check.main([UNDER_TORCHRUN]) == 0 and has_passed(capfd.readouterr().out)
 
 
+@pytest.mark.in_ci("teachers_on_ranks", "global_model_on_ranks")
 @pytest.mark.parametrize("name", [name for name in gpu_check.RANK_CHECKS if name != UNDER_TORCHRUN])
 def test_a_check_passes_with_the_optimizers_that_cuda_chooses(
     name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]

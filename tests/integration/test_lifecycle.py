@@ -88,6 +88,7 @@ signal.pause()
 """
 
 
+@pytest.mark.soak
 async def test_the_node_restarts_its_group_whoever_is_killed(sites):
     script = sites.folder / "idle.py"
     script.write_text(IDLE_RANK)
@@ -164,6 +165,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.soak
 async def test_a_script_may_start_its_own_ranks(sites):
     script = sites.folder / "own_ranks.py"
     script.write_text(OWN_RANKS)

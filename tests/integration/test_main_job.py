@@ -158,6 +158,7 @@ async def test_a_site_that_was_stopped_ends_as_if_it_had_not_been(sites) -> None
     torch.testing.assert_close(result_of(stopped).state_dict(), result_of(steady).state_dict())
 
 
+@pytest.mark.in_ci("--outer-optimizer orthogonal-ddp")
 @pytest.mark.parametrize(
     ("way", "script"),
     [

@@ -14,6 +14,7 @@ pathlib.Path(NAME + os.environ["RANK"]).write_text(" ".join(sys.argv[1:]))
 """
 
 
+@pytest.mark.in_ci("2-starts1")
 @pytest.mark.parametrize(("num_ranks", "starts"), [(1, [[], ["--resume"]]), (2, [["--log", "all"]])])
 async def test_a_module_gets_the_arguments_of_each_start(sites, monkeypatch, num_ranks, starts):
     monkeypatch.chdir(sites.folder)

@@ -62,6 +62,7 @@ async def finished_pair(sites, monkeypatch, way, *arguments, **keys):
     return berlin
 
 
+@pytest.mark.in_ci("averaging")
 @pytest.mark.parametrize("way", WAYS)
 async def test_a_folder_that_0_6_0_has_finished_refuses_step_0_and_keeps_all(sites, monkeypatch, way):
     berlin = await finished_pair(sites, monkeypatch, way)
@@ -106,6 +107,7 @@ async def test_what_a_refused_script_has_saved_on_its_way_out_is_refused_too(sit
         assert ("resumes a start" in (sites.folder / "berlin.log").read_text()) == is_resumed
 
 
+@pytest.mark.soak
 async def test_the_last_screen_tells_of_training_from_before_a_change(sites, monkeypatch):
     berlin = await finished_pair(sites, monkeypatch, "averaging", "--resume")
     berlin.set(linger_s=0.0)
@@ -148,6 +150,7 @@ async def test_a_job_is_refused_and_its_node_waits_for_another(sites):
     await berlin.until("job-awaited", lambda record: "--run test-2" in record["why"])
 
 
+@pytest.mark.in_ci("global model-True")
 @pytest.mark.parametrize(("way", "is_asked_later"), [("averaging", False), ("global model", True)])
 async def test_a_baseline_gives_the_verdict_and_changes_no_file(sites, monkeypatch, way, is_asked_later):
     """The script would resume from the model that the run has saved in the working folder, and then overwrite it."""

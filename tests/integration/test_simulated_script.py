@@ -61,6 +61,7 @@ def simulate(folder: Path, script: str, *arguments: str) -> subprocess.Completed
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=3 * GENEROUS_S)
 
 
+@pytest.mark.in_ci("real")
 @BOTH_MODES
 def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path, mode: list[str]) -> None:
     (tmp_path / "seen.txt").write_text("by hand")
@@ -88,6 +89,7 @@ def test_a_failure_shows_its_traceback_and_ends_the_other_sites(tmp_path: Path) 
     assert run.stderr.count("Traceback") == 1 and "start again" not in run.stdout
 
 
+@pytest.mark.in_ci("virtual")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has leases")
 @BOTH_MODES
 def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(
@@ -113,6 +115,7 @@ def test_a_script_that_can_only_codistil_is_still_compared(tmp_path: Path) -> No
     assert "cannot tell whether sites 0 and 1" in run.stdout and "burn-in" in run.stdout
 
 
+@pytest.mark.soak
 def test_a_script_that_never_takes_the_global_model_is_compared_without_it(tmp_path: Path) -> None:
     (tmp_path / "seen.txt").write_text("by hand")
     script = SCRIPT.replace(

@@ -73,6 +73,7 @@ async def test_a_job_and_a_node_end_with_one_model_that_scales_as_on_pooled_data
     ]
 
 
+@pytest.mark.in_ci("global")
 @pytest.mark.parametrize(
     "way",
     [{"codistillation": {"wait_s": 600.0, "burn_in_steps": 0}}, {"global_model": {}}],

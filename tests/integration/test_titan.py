@@ -137,6 +137,7 @@ def jobs_of(folder, flavor, num_steps):
     return lambda name, num_ranks: [job(folder, name, flavor, num_steps, num_ranks=num_ranks)]
 
 
+@pytest.mark.soak
 async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(sites, folder):
     def files():
         return {file: file.stat().st_mtime_ns for file in folder.glob("berlin-out/*/step-*/*")}

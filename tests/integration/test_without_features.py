@@ -73,6 +73,7 @@ KEYS = (
 )
 
 
+@pytest.mark.soak
 def test_a_pair_codistils_without_any_feature(tmp_path: Path) -> None:
     """Only berlin has labels. tokyo can only learn them from berlin's checkpoints."""
     (tmp_path / "train.py").write_text(WITHOUT_FEATURES + TRAINING)

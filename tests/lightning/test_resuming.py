@@ -74,6 +74,7 @@ def launch(
     return module, exchange
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("stops_at", [2, 4, 5])
 @pytest.mark.parametrize(
     "options",

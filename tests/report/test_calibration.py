@@ -55,6 +55,7 @@ def rate(happened: Iterator[bool], what: str) -> float:
 NOISE = [(0.03, 0.0), (0.0, 0.08), (0.04, 0.04)]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("own", "shared"), NOISE)
 @pytest.mark.parametrize(("num_arms", "num_sites", "num_trials"), [(2, 4, 1500), (8, 2, 300), (3, 16, 800)])
 def test_equal_arms_seldom_get_a_verdict(

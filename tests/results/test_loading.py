@@ -84,6 +84,7 @@ def change_file(path, rng):
     return path.name, how, place
 
 
+@pytest.mark.in_ci("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", range(8))
 def test_after_any_one_change_the_model_is_the_reported_one_or_is_refused(
     tmp_path, monkeypatch, caplog, seed

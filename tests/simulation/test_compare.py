@@ -239,6 +239,7 @@ def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_
     assert "never reached" not in next(tmp_path.glob("runs/compare-*/latest/report.html")).read_text()
 
 
+@pytest.mark.in_ci("save_encoder")
 @pytest.mark.parametrize("save_encoder", [tiny_models.save_encoder, tiny_models.save_sentence_encoder])
 def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused(
     tmp_path: Path, save_encoder: Callable[[Path], Path]

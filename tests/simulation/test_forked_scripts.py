@@ -136,6 +136,7 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cores, "LOOK_INTERVAL_S", 0.05)
 
 
+@pytest.mark.in_ci("distils-unsteadily", "averages", "sparse")
 @pytest.mark.parametrize(
     ("arm", "steps"),
     [(CODISTILLED, {}), (CODISTILLED, {"step_time_tail": "lognormal"})]
@@ -200,6 +201,7 @@ def test_scripts_take_masked_sums(project: Project) -> None:
     assert all("total 6" in (run.folder / site / "group.log").read_text() for site in "012")
 
 
+@pytest.mark.in_ci("averages")
 @pytest.mark.parametrize("arm", [AVERAGED, GLOBAL], ids=["averages", "global"])
 def test_a_model_in_fragments_repeats_itself(project: Project, alone: Run, arm: dict[str, Any]) -> None:
     first, second = (project.run(arm, [["is large", *more]] * 2) for more in ((), ["dawdles"]))
@@ -245,6 +247,7 @@ def test_steps_teachers_and_links_take_the_time_that_the_scenario_says(project: 
     assert free.last("0", "frame-fetched")["duration_s"] == pytest.approx(1.4, abs=0.1)
 
 
+@pytest.mark.soak
 def test_the_budget_for_validation_binds_by_its_size(project: Project) -> None:
     run = project.run(ALONE, [(), ["validates much"]])
     assert len(run.events("1", "evaluated")) < len(run.events("0", "evaluated"))
@@ -252,6 +255,7 @@ def test_the_budget_for_validation_binds_by_its_size(project: Project) -> None:
     assert (run.duration_s("1") - 0.1 * NUM_STEPS) / (1000 * 0.1 / 3) == pytest.approx(2, abs=1.1)
 
 
+@pytest.mark.in_ci("global")
 @pytest.mark.parametrize("arm", [AVERAGED, GLOBAL], ids=["averages", "global"])
 def test_sites_that_are_killed_or_leave_resume_from_their_checkpoints(
     project: Project, arm: dict[str, Any]

@@ -128,6 +128,7 @@ def read_json(path: Path) -> Any:
     return without_wall_times(json.loads(path.read_text()))
 
 
+@pytest.mark.in_ci("training")
 @pytest.mark.parametrize(
     ("table", "num_kills", "num_lines"), [(SYNTHETIC, 2, 10), (TRAINING, 1, 8)], ids=["synthetic", "training"]
 )

@@ -79,6 +79,7 @@ class Told:
         return hashlib.sha256("\n".join(map(json.dumps, self.records)).encode()).hexdigest()
 
 
+@pytest.mark.soak
 def test_a_thin_link_costs_precision_before_freshness() -> None:
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)

@@ -132,6 +132,7 @@ async def test_a_mistake_starts_nothing(
     assert [*tmp_path.rglob("*.log")] == []
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("is_file", [False, True])
 @pytest.mark.parametrize("flags", ["", "--average"])
 async def test_what_was_merged_or_is_ignored_in_the_graph_is_printed_once(

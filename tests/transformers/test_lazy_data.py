@@ -58,6 +58,7 @@ def test_classes_are_counted_by_workers(tmp_path):
     assert rows.opened_in is None
 
 
+@pytest.mark.soak
 def test_the_head_from_sums_is_read_by_workers(tmp_path):
     trainer = trainer_of(tmp_path, rows := Rows())
     codistil(trainer, head_from_sums=True)

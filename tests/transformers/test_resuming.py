@@ -161,6 +161,7 @@ def test_a_stop_changes_nothing(
         assert len([*(tmp_path / "stopped").glob("checkpoint-*")]) == 1
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("only_model", [False, True], ids=["whole", "only-model"])
 @pytest.mark.parametrize(
     ("build", "options"),

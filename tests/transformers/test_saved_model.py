@@ -175,6 +175,7 @@ class Sites:
             assert torch.equal(self.published[-1].tensors["layer.weight"], saved["layer.weight"])
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("stops_early", [False, True])
 @pytest.mark.parametrize("loop", ["own_loop", "lightning", "transformers"])
 @pytest.mark.parametrize("way", ["codistil", "average", "global"])

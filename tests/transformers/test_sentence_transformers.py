@@ -88,6 +88,7 @@ def rank_main(rank: int, folder: Path) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.soak
 def test_the_trainer_averages_under_ddp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # a model's card looks for its base
     run_ranks(__file__, tmp_path)

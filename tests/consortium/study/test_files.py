@@ -238,6 +238,7 @@ def fit(net, folder):
 """
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_a_trial_may_serve_as_a_pretrained_model_but_is_not_resumed(run):
     subprocess.run([sys.executable, "-c", LIGHTNING + "fit(Net(), 'trial')"], check=True)

@@ -31,6 +31,7 @@ codistiller.finish()
 """
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_a_run_outlasts_its_testers_and_a_dead_node_comes_back_to_other_members(desks):

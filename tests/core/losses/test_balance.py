@@ -261,6 +261,7 @@ def test_under_autocast_and_a_scaler(dtype: torch.dtype) -> None:
     assert (found - own - theirs).norm() < 0.03 * (own + theirs).norm()
 
 
+@pytest.mark.in_ci("True")
 @pytest.mark.parametrize("compiles_step", [False, True])
 @pytest.mark.filterwarnings("ignore")  # what Dynamo says of the breaks in its graph
 def test_with_a_compiled_model(compiles_step: bool) -> None:

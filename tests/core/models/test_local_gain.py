@@ -72,6 +72,7 @@ def measure(way: str, seed: int = 0) -> Tensor:
     return torch.stack([students[name].measure() for name in "ab"])
 
 
+@pytest.mark.in_ci("averaged")
 @pytest.mark.parametrize("way", ["averaged", "global"])
 def test_the_sites_end_with_a_lower_mean_loss_than_alone(way: str) -> None:
     assert measure(way)[:, 0].mean() < measure("alone")[:, 0].mean()

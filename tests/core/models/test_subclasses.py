@@ -93,6 +93,7 @@ def train(
     return dict(model.named_parameters()), [each.why for each in events if each.name == "worker-warned"]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("wrap", [pytest.param(as_monai, marks=needs_monai), as_scan])
 @pytest.mark.parametrize("case", ["validate", "functions", "batches", "share", "shared", "average", "global"])
 def test_a_subclass_changes_nothing(case: str, wrap: Any) -> None:

@@ -75,6 +75,7 @@ def nesterov(weights):
     return torch.optim.SGD(weights, lr=0.01, momentum=0.9, nesterov=True, weight_decay=0.1)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("make_optimizer", [None, sgd, adam, nesterov])
 @pytest.mark.parametrize("width", [1, 16])
 def test_an_update_is_never_a_rollback(make_optimizer, width):
@@ -101,6 +102,7 @@ def perturb(weight):
     weight += 0.05 * torch.randn_like(weight)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("make_optimizer", [None, sgd])
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("period", [1, 7])

@@ -47,6 +47,7 @@ def going_on(graph: dict[str, str], *, loads_late: bool = False, **options: Any)
     return sites
 
 
+@pytest.mark.in_ci("options0", "options3")
 @pytest.mark.parametrize(
     "options", [{}, {"validation_steps": 1000}, {"loads_late": True}, {"validate": None}]
 )

@@ -375,6 +375,7 @@ def test_a_network_that_rests_in_the_last_update_is_in_the_final_mean() -> None:
     assert trained.last_names() == trained.last_names() == [*model.state_dict()]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("requires_grad", [False, True])
 @pytest.mark.parametrize("gap", [1, 2, 5])
 def test_a_parameter_without_gradient_is_only_averaged_if_each_update_changes_it(

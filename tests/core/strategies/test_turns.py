@@ -26,6 +26,7 @@ def test_the_weights_of_a_table_divide_the_share(share: float | str, total: floa
     assert not mixing_coefficients({}, share)
 
 
+@pytest.mark.in_ci("one-peer-exponential-0")
 @pytest.mark.parametrize(("spec", "latency_ms"), [(ONE_PEER, 0), ("random-matching", 500)])
 def test_a_schedule_keeps_all_that_the_sites_have_learnt(spec: str, latency_ms: float) -> None:
     students = drift(latency_ms, spec=spec, members="abcd")

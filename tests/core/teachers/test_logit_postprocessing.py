@@ -85,6 +85,7 @@ def with_dropout(layer: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Dropout(0.3), layer)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", LOOPS)
 @pytest.mark.parametrize("validates", [True, False])
 def test_teachers_get_the_change_of_the_loop(name: str, validates: bool) -> None:
@@ -242,6 +243,7 @@ class Viewing(Named):
         return self.layer(inputs[None])[0]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # which Dynamo hides from users
 @pytest.mark.parametrize("name", ["margin", "in place"])
 @pytest.mark.parametrize("wrap", [Named, Viewing, nn.Sequential])
@@ -272,6 +274,7 @@ CHECKPOINTED: dict[str, Loop] = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", CHECKPOINTED)
 @pytest.mark.parametrize("saving", SAVING)
 def test_a_checkpointed_change_is_followed_without_running_it_again(name: str, saving: str) -> None:

@@ -386,6 +386,7 @@ def test_versions_published_by_a_thief_do_not_age_a_site_with_a_new_key() -> Non
 # --- the gate ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("aggregation", AGGREGATIONS)
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("targets", [TARGETS, None])
@@ -416,6 +417,7 @@ def test_healthy_teachers_teach_as_without_a_gate(
     assert codistiller.loss(model(INPUTS), INPUTS, targets).item() == plain.item(), "to the last bit"
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("aggregation", AGGREGATIONS)
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("targets", [TARGETS, None])

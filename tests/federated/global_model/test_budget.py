@@ -98,6 +98,7 @@ def test_a_site_with_fewer_than_four_updates_in_a_round_comes_late_and_still_cou
     assert run.loss() < 1.3 * calm.loss()
 
 
+@pytest.mark.in_ci("dense-kill")
 @pytest.mark.parametrize("kind", ["kill", "leave"])
 @sparse_in_soak
 def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str, steps: dict[str, Any]) -> None:
@@ -194,6 +195,7 @@ def test_a_site_that_comes_back_after_the_end_takes_the_model_and_trains_no_more
     assert run.launches["c"][-1].progresses == []
 
 
+@pytest.mark.in_ci("dense")
 @also_sparse
 def test_a_lost_disk_still_ends_with_one_good_model(calm: Run, steps: dict[str, Any]) -> None:
     run = with_budget(faults=[fault("replace", 8.5)], **steps)
@@ -202,6 +204,7 @@ def test_a_lost_disk_still_ends_with_one_good_model(calm: Run, steps: dict[str, 
     assert run.loss() < 1.25 * calm.loss()
 
 
+@pytest.mark.in_ci("dense-False")
 @pytest.mark.parametrize("is_cut", [False, True])
 @sparse_in_soak
 def test_a_healed_partition_does_not_overshoot_while_its_backlog_travels(
@@ -216,6 +219,7 @@ def test_a_healed_partition_does_not_overshoot_while_its_backlog_travels(
     assert run.loss() < 1.1 * calm.loss()
 
 
+@pytest.mark.soak
 def test_a_fork_whose_backlog_stops_coming_stays_out_of_the_model() -> None:
     run = with_budget(faults=[fault("black-hole", 6.5), fault("heal", 15.0), fault("black-hole", 17.3)])
     counted_s = [at_s for at_s, event in run.timed(TeacherSwapped, "a") if event.teacher == "c"]
@@ -236,6 +240,7 @@ def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(
     assert run.loss() < 1.3 * calm.loss()
 
 
+@pytest.mark.in_ci("upload")
 @pytest.mark.parametrize("direction", [1, -1], ids=["upload", "download"])
 def test_if_one_direction_between_two_sites_is_slow_both_lengthen_the_interval(direction: int) -> None:
     one_way = (LinkShape(bandwidth_mbit=0.008), LinkShape())[::direction]
@@ -311,6 +316,7 @@ def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget(steps: dict
     assert run.differ() == [] and run.of(WorkerWarned, "a") == []
 
 
+@pytest.mark.in_ci("dense-False")
 @pytest.mark.parametrize("is_cut", [False, True])
 @sparse_in_soak
 def test_dropped_intervals_spend_no_budget_and_their_site_stops(
@@ -345,6 +351,7 @@ def behind_a_firewall(late: str, *later: dict[str, Any], **options: Any) -> Run:
     return with_budget(faults=[*faults, *later], wait_s=1.0, late_steps=0.5, **options)
 
 
+@pytest.mark.in_ci("dense-cd-False")
 @pytest.mark.parametrize(("late", "is_large"), [("c", True), ("cd", False)])
 @sparse_in_soak
 def test_latecomers_behind_a_firewall_take_the_model_of_the_run(

@@ -36,6 +36,7 @@ def without_c() -> float:
     )
 
 
+@pytest.mark.in_ci("during")
 @pytest.mark.parametrize("after_s", [10.0, 100.0], ids=["during", "after"])
 def test_the_model_owes_nothing_to_a_revoked_member(after_s: float, without_c: float) -> None:
     digests = set()

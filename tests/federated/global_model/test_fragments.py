@@ -70,6 +70,7 @@ def test_every_tensor_has_one_fragment_one_turn_and_one_owner(sizes: list[int], 
     assert 0 in fragments.owners_of(fragments.fragment_sizes(named), num_ranks)
 
 
+@pytest.mark.in_ci("late")
 @pytest.mark.parametrize(
     ("site", "table"),
     [(Site(), {"late_steps": 2}), (Site(dtype=torch.bfloat16, has_norm=True), {"max_share": 0.4})],
@@ -101,6 +102,7 @@ def test_turns_cost_no_loss_with_a_budget_and_a_kill() -> None:
     assert run.loss() < 1.2 * whole.loss()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", seeds(50, in_ci=[0]))
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     test_histories.test_after_any_history_all_hold_one_good_model(seed)

@@ -109,6 +109,7 @@ class History:
             self.consortium.wait(self._draw.choice([0, 1, 5, 15]))
 
 
+@pytest.mark.in_ci("160", "174")
 @pytest.mark.parametrize("seed", seeds(200, in_ci=[0, 160, 174]))
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     ends_well(History(seed, Consortium()))

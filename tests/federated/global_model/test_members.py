@@ -55,6 +55,7 @@ def usual() -> Run:
     return train()
 
 
+@pytest.mark.in_ci("ring")
 @pytest.mark.parametrize("topology", ["full", "ring", "star"])
 def test_all_end_with_the_same_bits_and_confirm_it(topology: str) -> None:
     run = train(
@@ -134,6 +135,7 @@ def test_a_dead_site_is_waited_for_once_and_keeps_its_part() -> None:
     assert run.differ(["a", "b", "c"]) == []
 
 
+@pytest.mark.in_ci("star")
 @pytest.mark.parametrize("topology", ["full", *in_soak("ring"), "star"])
 def test_a_site_that_starts_half_way_ends_with_the_others(topology: str) -> None:
     run = train(topology, faults=[{"kind": "join", "sites": ("d",), "at_s": 33.0}])

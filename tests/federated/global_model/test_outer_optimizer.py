@@ -222,6 +222,7 @@ def test_sizes_go_by_steps_unless_all_count_their_tokens() -> None:
     assert interval_sizes([counted, uncounted]) == [10, 30]
 
 
+@pytest.mark.soak
 def test_late_frames_cost_little_and_the_outer_optimizer_gains_a_lot() -> None:
     plain, plain_late = (train(outer_optimizer="none", late_steps=late) for late in (0, 4))
     outer_late = train(late_steps=4)

@@ -60,6 +60,7 @@ def kill_before(consortium: Consortium, site: str, is_fatal: Callable[[FrameRead
     assert lost
 
 
+@pytest.mark.in_ci("fragments-0")
 @pytest.mark.parametrize("seed", seeds(40, in_ci=[0]))
 def test_after_random_kills_with_late_frames_no_launch_has_begun_a_new_chain(seed: int) -> None:
     draw = random.Random(seed)
@@ -108,6 +109,7 @@ def test_a_launch_goes_on_from_fragments_that_lack_their_record_unless_they_begi
     assert first_kinds(consortium, "b")[1:] == ["keyframe" if is_in_copy else "delta"] * 2
 
 
+@pytest.mark.in_ci("whole")
 def test_however_often_a_site_is_launched_its_chain_stays_short_enough_for_a_newcomer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -123,6 +125,7 @@ def test_however_often_a_site_is_launched_its_chain_stays_short_enough_for_a_new
     assert consortium.run("b").agreed("ab").loss < 1.2
 
 
+@pytest.mark.in_ci("fragments")
 def test_a_site_that_has_fetched_its_lost_frames_begins_a_new_chain() -> None:
     consortium = Consortium(THREE)
     consortium.start("abc")

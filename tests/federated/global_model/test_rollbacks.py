@@ -115,6 +115,7 @@ class Labs(labs.Run):
         )
 
 
+@pytest.mark.in_ci("dense-fragments")
 @pytest.mark.parametrize("is_cut", [False, True], ids=["whole", "fragments"])
 @sparse_in_soak
 def test_all_go_back_although_one_is_offline_and_one_is_killed(

@@ -47,6 +47,7 @@ def test_a_best_epoch_that_is_loaded_before_finish_changes_nothing(table):
     assert run.a.marks() == train(Script(), **table).a.marks() and not run.warnings
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize(
     ("how", "is_declared", "is_large"),
@@ -89,6 +90,7 @@ def test_a_site_that_has_trained_does_not_finish_with_its_start(monkeypatch):
     codistiller.close()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(("how", "at"), [(overwrite, 32), (load, 39), (overwrite, 40)])
@@ -100,6 +102,7 @@ def test_a_rollback_takes_back_nothing_but_the_sites_open_interval(loop, when, h
     assert len(run.warnings) == 1
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize(("how", "at"), [(load, 37), (overwrite, NUM_STEPS - 1)])
 def test_a_rollback_of_one_layer_costs_the_others_nothing(loop, how, at):

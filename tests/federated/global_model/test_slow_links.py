@@ -37,6 +37,7 @@ def frame_bytes(run: Run) -> float:
     return statistics.median(event.num_bytes for event in run.of(FramePublished, "a"))
 
 
+@pytest.mark.in_ci("dense-upload")
 @pytest.mark.parametrize("link", [(FAST, SLOW), (SLOW, FAST)], ids=["upload", "download"])
 @sparse_in_soak
 def test_a_member_on_a_slow_link_sits_out_and_still_gets_the_model(

@@ -220,6 +220,7 @@ def test_a_site_recovers_from_an_interval_of_nans(name: str, request: pytest.Fix
     assert not pair.a.metadata.work.num_outliers
 
 
+@pytest.mark.in_ci("RMSprop")
 @pytest.mark.parametrize("kind", [torch.optim.Adagrad, torch.optim.RMSprop])
 def test_an_optimizer_without_bias_correction_keeps_its_scale_after_a_spike(kind: Any) -> None:
     pair = Pair(num_intervals=20, make_optimizers=lambda model: [kind(model.parameters())])
@@ -240,6 +241,7 @@ def test_a_cosine_that_drifts_is_no_sign_of_garbage() -> None:
     assert _floor([0.3, 0.3, 0.3, 0.3, 0.1, -0.05]) < -0.2 < _floor([0.3] * 6)
 
 
+@pytest.mark.in_ci("dense")
 @also_sparse
 def test_a_lasting_fault_does_not_become_the_norm_even_after_a_restart(steps: dict[str, Any]) -> None:
     pair = Pair(**steps)

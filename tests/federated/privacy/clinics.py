@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import operator
 import random
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -33,6 +34,8 @@ from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 PLAN = PrivacyPlan(
     epsilon=3.0, delta=1e-5, num_units=100, unit_column=None, clip_norm=2.0, batch_size=20, num_steps=20
 )
+NOISE_MULTIPLIER = 1.630859375
+"""What the accountant finds for `PLAN`. Its search would take each worker ten seconds or more."""
 TABLE = {
     "name": "table",
     "classes": ["well", "ill"],
@@ -47,7 +50,9 @@ def make_ledger(folder: Path, **changes: Any) -> PrivacySpec:
     spec = PrivacySpec(
         plan=PLAN.model_copy(update=changes), ledger=folder / "run.ledger", max_rows_at_once=256
     )
-    write_ledger(spec, noise_multiplier_for(spec.plan))
+    accounted = operator.attrgetter("epsilon", "delta", "sampling_rate", "num_steps")
+    is_usual = accounted(spec.plan) == accounted(PLAN)
+    write_ledger(spec, NOISE_MULTIPLIER if is_usual else noise_multiplier_for(spec.plan))
     return spec
 
 

@@ -15,6 +15,7 @@ CORRECTED = UNEQUAL._replace(aborts=(Abort("a", 4, 1, changes=True),))
 ONE_LATE = UNEQUAL._replace(aborts=(*CORRECTED.aborts, Abort("b", 4, 12, changes=True)))
 
 
+@pytest.mark.in_ci("history0", "history1", "history2")
 @pytest.mark.parametrize("history", [CORRECTED, ONE_LATE, *map(cross_site.draw, range(4))])
 def test_a_history(history: History) -> None:
     assert cross_site.broken(cross_site.Play(history)) == {}

@@ -259,6 +259,7 @@ def test_other_rows_are_no_other_unit(
     assert has_other_unit(*both) == has_other_unit(*both[::-1]) == is_clear
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("may_differ", [[], ["*"]])
 @pytest.mark.parametrize(("column", "cells"), CLEARLY_OTHER)
 def test_sites_that_train_by_steps_stop_at_other_numbers(

@@ -609,6 +609,7 @@ def test_the_command_makes_the_own_model_that_the_node_would_have_made(
     assert own_model(lima) == 2 and "run its node again" in capsys.readouterr().err
 
 
+@pytest.mark.in_ci("logistic", "cox")
 @pytest.mark.parametrize(
     "task",
     [
