@@ -77,7 +77,7 @@ class GroupConfig(StrictModel):
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0
-    """Delay before the first restart. It doubles with each further one."""
+    """Delay before the first restart. It doubles with each further one, up to 60 s."""
     hang_timeout_s: NonNegativeFloat = 10_800.0
     """Restart workers that have not completed a step for this long. Evaluations, and everything before the first step, must
     take less. 0: never."""
