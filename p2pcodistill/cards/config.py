@@ -40,7 +40,7 @@ class CardsConfig(StrictModel):
 
     fields: tuple[CardField, ...]
     """What is on the card: any of `progress`, `time_left`, `links`, `waiting`, `failure`, `script`, `scores`, `curve`,
-    `gain` and `test`. The last four are measured on the site's data, so a site with `[privacy]` cannot list them."""
+    `gain` and `test`."""
     min_rows: PositiveInt = FEW_ROWS
     """With fewer validation examples than this, or an unknown number, `scores`, `curve` and `gain` are left off the card.
     With fewer test examples, `test` is."""

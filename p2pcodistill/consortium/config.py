@@ -29,7 +29,7 @@ class ConsortiumConfig(StrictModel):
     """Where the others can reach this site, as reported to the lead; none: it only dials out."""
     pinned: Digest | None = None
     """A digest of the only members that this site accepts, which `p2pcodistill members --pin` writes; none: it accepts
-    whomever the lead admits. Revocations count in any case."""
+    whomever the lead admits."""
     addresses: dict[SiteName, Address] = Field(default_factory=dict)
     """Where this site reaches members, if not at the address in the list, such as `{ tokyo = "tcp://127.0.0.1:5601" }` for a
     tunnel."""

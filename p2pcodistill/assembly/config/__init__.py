@@ -60,8 +60,7 @@ class NodeConfig(CoreConfig):
     """A site's file: `p2pcodistill node FILE`. Paths are relative to the folder of the file."""
 
     last_day: date | None = None
-    """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
-    with a lead, a site can only set an earlier day than the run's."""
+    """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit."""
     trains_baseline: bool = False
     """After the run, train a local-only baseline with the same task or script, to see whether this site has gained.
     This doubles its training time."""

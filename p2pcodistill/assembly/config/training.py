@@ -92,7 +92,7 @@ class TrainingConfig(StrictModel):
     kept_checkpoint_interval_steps: PositiveInt | None = None
     """Also keep training checkpoints at multiples of this many steps (at most ten, evenly spread over the run), in case
     training goes wrong unnoticed. To go back to one, stop the node and delete the later ones from `training/` in the run
-    folder. A global model goes back with `p2pcodistill continue --from` instead."""
+    folder."""
     report_interval_steps: PositiveInt = 10
     """Steps between `step-measured` events."""
 

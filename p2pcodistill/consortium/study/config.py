@@ -70,7 +70,7 @@ class StudyConfig(StrictModel):
         default_factory=dict
     )
     """What the lead may set, such as `fold = { min = 0, max = 4 }` or `optimizer = { choices = ["adam", "sgd"] }`. Two whole
-    bounds allow only whole numbers. A site places the values in its `group.script_arguments`, as `{fold}`."""
+    bounds allow only whole numbers."""
     replicates: tuple[str, ...] = ("fold", "seed")
     """The parameters over which `status` and `report` take a mean and a range."""
 

@@ -45,23 +45,20 @@ class CodistillationConfig(StrictModel):
     the site publishes after its first few updates anyway, as with `--average --wait` if the file does not set
     `exchange_interval_steps`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
-    """Steps before distillation starts, so that no untrained teacher is used. If this key is not set, a short run has
-    fewer, and distillation with fitted weights starts once the student overfits or a teacher has a clearly lower
-    validation loss. It is 0 with `averaging_share = "auto"`."""
+    """Steps before distillation starts, so that no untrained teacher is used. If this key is not set, the site chooses the
+    start by the run's length and the validation loss. It is 0 with `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
-    """Steps between published checkpoints. Setting this key also changes the defaults of `min_exchanges` and
-    `shares_initial_weights`. Below 4, it overrides the minimum of four updates between two checkpoints, which then reveal
-    more."""
+    """Steps between published checkpoints. Below 4, it overrides the minimum of four updates between two checkpoints, which
+    then reveal more."""
     wait_s: NonNegativeFloat = 0.0
     """Timeout for waiting for the neighbours. The site waits whenever it is ahead of one, until that neighbour has made
     no progress for this long. Neighbours learn the site's number of steps. 0: never wait while training."""
     min_exchanges: NonNegativeInt = 0
     """Allow the exchange interval to be shortened, down to four steps, so that a run has at least this many exchanges; 0:
-    never. It applies with `wait_s`, and in a global model whose members' numbers of steps differ. With `wait_s` or
-    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. A number that you set here is also
-    reached on a slow link, by pausing if the site has `wait_s`."""
+    never. It applies with `wait_s`, and in a global model whose members' numbers of steps differ. With `wait_s` or `--wait`,
+    the default is 30, unless the file sets `exchange_interval_steps`."""
     weight: NonNegativeFloat | Literal["auto", "fitted"] = "auto"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher's weight is fitted
     on this site's validation data. `auto`: the same, but with `averaging_share = "auto"`, a neighbour that is averaged
@@ -73,8 +70,8 @@ class CodistillationConfig(StrictModel):
     the run, and later only if that lowers the validation loss. A number: move the weights by this fraction towards the
     neighbours' average, if they started from the same weights and the gate accepts the result. 0: never."""
     local: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    """Names or patterns of tensors that stay at this site, such as `["head.*"]`, besides the `local` of `join`. They are
-    never sent or overwritten, and may differ in shape between sites. This also holds in a global model."""
+    """Names or patterns of tensors that stay at this site, such as `["head.*"]`, besides the `local` of `join`. They may
+    differ in shape between sites."""
     final_average_wait_s: NonNegativeFloat = 60.0
     """With `averaging_share`: after the last step, wait at most this long for the neighbours' final weights, unless
     `wait_s` is set, and keep the average of all if it has a lower validation loss; 0: keep the site's own weights."""
@@ -88,14 +85,12 @@ class CodistillationConfig(StrictModel):
     """Divides the student's and the teachers' logits in the distillation loss, which is then multiplied by the square of the
     temperature; the paper uses 1."""
     agreement_interval_steps: PositiveInt = 5
-    """Steps between the ranks' votes on switching to new teacher checkpoints and on stopping. Slow steps are each
-    followed by a vote."""
+    """Steps between the ranks' votes on switching to new teacher checkpoints and on stopping."""
     teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
     """How the teachers' parameters are kept in memory, however they were sent. `float32`: as exactly as the student's
     own."""
     teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Teachers only run on this fraction of each batch, its first examples. With 0.5, they add about two thirds as much
-    time to a step, and the student learns almost as much from them."""
+    """Teachers only run on this fraction of each batch, its first examples."""
     published_average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Publish a moving average of the student with this decay per step (0.98 averages about 50 steps); 0: publish the
     student itself."""
@@ -243,7 +238,7 @@ class FramesConfig(StrictModel):
     """How delta frames are coded. `adaptive`: as coarsely as `target_error` allows; `lossless`: to the last bit of the
     keyframe's precision; `off`: keyframes only."""
     keyframe: Literal["fp16", "bf16", "fp32", "int8"] = "fp16"
-    """Precision of the first keyframe of a chain. The delta frames that follow make up for what it loses."""
+    """Precision of the first keyframe of a chain."""
     target_error: Annotated[float, Field(gt=0, lt=1)] = 0.11
     """Constant quality: the rms error of the weights that students decode, relative to the rms of the weights."""
     device: Literal["cpu", "model"] = "cpu"

@@ -64,16 +64,15 @@ class GroupConfig(StrictModel):
     module: str | None = None
     """In place of `script`: a module that is started as by `python -m`, such as `lab.train`."""
     script_arguments: tuple[str, ...] = ()
-    """Arguments for your script or module. They may change between two starts, as for a flag that resumes."""
+    """Arguments for your script or module."""
     shared_folders: tuple[Path, ...] = ()
     """Folders in which all runs of a study, a baseline or a simulation may read each other's files, such as a cache of
-    prepared data. Missing ones are made. Keep splits and checkpoints out of them."""
+    prepared data. Keep splits and checkpoints out of them."""
     saves_model: bool = True
-    """Write the kept model to `kept-model.safetensors` in the run folder, for `p2pcodistill.load_weights`. This also
-    holds for a job, and for the local-only baseline."""
+    """Write the kept model to `kept-model.safetensors` in the run folder, for `p2pcodistill.load_weights`."""
     launch: Literal["torchrun", "plain"] = "torchrun"
     """`torchrun`: even a single rank gets `RANK` and torchrun's other variables. `plain`: it gets none of them, as when you
-    start it by hand. That is for scripts that take them for a distributed launch."""
+    start it by hand."""
     max_restarts: NonNegativeInt = 3
     """How often crashed workers are restarted before the node gives up. An hour without a crash resets the count."""
     restart_delay_s: PositiveFloat = 1.0
@@ -122,8 +121,7 @@ class JobConfig(StrictModel):
     """Address at which the node waits for the job, such as `tcp://0.0.0.0:5610`, with an IPv6 host in brackets; none: the
     node launches its workers."""
     stops_with_node: bool = True
-    """Whether a node that is stopped asks its job to stop, and waits for that up to `group.stop_grace_s`. Otherwise,
-    the job keeps training, and attaches again when the node is back."""
+    """Whether a node that is stopped asks its job to stop, and waits for that up to `group.stop_grace_s`."""
 
 
 class PeerConfig(StrictModel):
@@ -177,8 +175,8 @@ class CoreConfig(StrictModel):
     is_relay: bool = True
     """Whether this site relays checkpoints between members that cannot connect to each other, or whose link is slow."""
     only_relays: bool = False
-    """Train nothing, and only forward the encrypted connections between sites that dial this one. It needs neither data
-    nor PyTorch. All others set the same key in their `[[peers]]` table of it."""
+    """Train nothing, and only forward the encrypted connections between sites that dial this one. All others set the same
+    key in their `[[peers]]` table of it."""
     only_tests: bool = False
     """Train nothing and send no weights: the script only tests the models of the sites with `cross_site`. All others set
     the same key in their `[[peers]]` table of it."""
@@ -191,9 +189,8 @@ class CoreConfig(StrictModel):
     no_proxy: tuple[Annotated[str, read_by(check_rule)], ...] = ()
     """Hosts, domains and networks that are dialled without the proxy, such as `["lab.example", "10.0.0.0/8"]`."""
     revoked: tuple[SiteName, ...] = ()
-    """Members whose keys are no longer trusted: they are refused, nobody waits for them, and nobody forwards this
-    site's checkpoints to them. In a global model, the site then only exchanges with members that have revoked the same.
-    Takes effect on reload."""
+    """Members whose keys are no longer trusted: they are refused, nobody waits for them, and nobody forwards this site's
+    checkpoints to them. Takes effect on reload."""
     retired: tuple[SiteName, ...] = ()
     """Members that have left in good standing, or lost their keys: they are refused, and nobody waits for them, but
     what they have contributed stays in the model. Takes effect on reload."""
@@ -201,8 +198,8 @@ class CoreConfig(StrictModel):
     """The public identities of lost keys, such as `{ tokyo = ["p2p1-..."] }`, also this site's own. They cannot connect, but
     what they have signed stays in a global model. Never list a key that was stolen."""
     max_frame_bytes: PositiveInt = 4 << 30
-    """Refuse frames of teachers that are larger than this. A model whose frames could outgrow it is refused at the start.
-    The store may hold four times as much for the site and for each teacher, and at least 64 GiB."""
+    """Refuse frames of teachers that are larger than this. The store may hold four times as much for the site and for each
+    teacher, and at least 64 GiB."""
     max_upload_mbit: PositiveFloat | None = None
     """Upload cap for all peers together, in megabits per second, shared fairly; none: no cap."""
     max_streams: Annotated[int, Field(ge=1, le=12)] = 12

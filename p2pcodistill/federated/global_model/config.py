@@ -58,41 +58,37 @@ class GlobalModelConfig(StrictModel):
     serves_checkpoints: bool = False
     """Whether this site sends the checkpoint of a rollback, which reveals the initial weights, to members that lack it.
     Otherwise, it only sends one that a command at this site has chosen. With `density`, it also sends the sum of all steps
-    to members that join or were long away, which lets all sites prune old steps early."""
+    to members that need it."""
     initial_weights_from: SiteName | None = None
     """The member whose initial weights all others fetch; the same at all sites. none: each site builds the same ones."""
     shares_initial_weights: bool = False
     """Whether this site lets the others fetch its initial weights."""
     outer_optimizer: Literal["none", "nesterov", "orthogonal"] = "none"
-    """The optimizer that each site applies to its pseudo-gradient; the same at all sites. `orthogonal` is for training
-    from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, aggregation weights
-    depend on the tokens of an interval, which the site reports to the others, and not on `weight` and importance."""
+    """The optimizer that each site applies to its pseudo-gradient; the same at all sites. `orthogonal` is for training from
+    scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning."""
     outer_rate: Annotated[float, Field(gt=0, le=20)] | None = None
     """The learning rate of the outer optimizer. none: it follows the number of members that train. For four, it is 1.5
     with `orthogonal` and 0.7 with `nesterov`, or 6 and 2.2 with `density`."""
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
     """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
     density: Annotated[float, Field(ge=0.005, le=0.1)] | None = None
-    """The fraction of each matrix that an outer step changes, such as 0.03; the same at all sites. Frames are then
-    several times smaller, and the interval should be shorter. It needs an outer optimizer. none: steps are dense."""
+    """The fraction of each matrix that an outer step changes, such as 0.03; the same at all sites. It needs an outer
+    optimizer. none: steps are dense."""
     num_tokens: Annotated[int, Field(gt=0, le=MAX_BUDGET_TOKENS)] | None = None
-    """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then
-    waits for a slow or offline site, and the spent fraction of this budget drives the learning rate schedule and ends
-    the run. none: each site makes its own number of steps, and the members wait for each other."""
+    """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. none: each site
+    makes its own number of steps, and the members wait for each other."""
     guards_spikes: bool | None = None
-    """Whether this site drops or clips a pseudo-gradient that differs strongly from its recent ones. none: it does with
-    an outer optimizer. Intervals in which training has diverged outright are dropped in any case."""
+    """Whether this site drops or clips a pseudo-gradient that differs strongly from its recent ones. none: it does with an
+    outer optimizer."""
     wait_s: NonNegativeFloat = 600.0
     """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
     that, it continues without them. 0: never wait."""
     max_lead_intervals: NonNegativeFloat = 0.2
     """How long this site keeps training, in exchange intervals, while another member's contribution is overdue; then it
-    pauses. With 0, all train in lockstep. A larger value hides slow links and costs accuracy, the more so above 1. It
-    is not used with `num_tokens`."""
+    pauses. With 0, all train in lockstep. It is not used with `num_tokens`."""
     max_share: Annotated[float, Field(gt=0, le=0.5)] | None = None
-    """The cap on any member's aggregation weight, whatever size it claims. Every site also clips a contribution whose
-    norm is more than this fraction of that of all. It has to be the same at all sites, and most members have to train.
-    none: no cap."""
+    """The cap on any member's aggregation weight, whatever size it claims. It has to be the same at all sites, and most
+    members have to train. none: no cap."""
     corrects_label_shift: bool | None = None
     """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the
     site reports to the others roughly how frequent each class is in its data. none: it does, except while all members
@@ -102,15 +98,13 @@ class GlobalModelConfig(StrictModel):
     """Whether a site's aggregation weight for each parameter also depends on how large its gradients for that parameter
     are. Otherwise, it depends only on `weight`, as in FedAvg."""
     tells_batch_size: bool = False
-    """Whether this site reports its batch size, rounded to a power of two. Two sites that do are warned if different
-    batch sizes distort their importance."""
+    """Whether this site reports its batch size, rounded to a power of two."""
     distillation_weight: NonNegativeFloat = 1.0
-    """A site that trains after others have finished learns from the predictions of the global model as they left it, so
-    that the model does not forget them. This multiplies that loss; 0: no distillation, as with any outer optimizer."""
+    """The factor on the distillation loss with which a site keeps the model from forgetting members that are absent; 0: no
+    distillation, as with any outer optimizer."""
     own_model_share: Annotated[float, Field(ge=0, le=10)] = 0.3
-    """When the global model is done, the site distils a personalised model from it, for this fraction of the run's
-    steps. That needs no peer, and sends nothing. 0: no personalised model, which is the default with an outer
-    optimizer, and with more than 500 million trained weights."""
+    """When the global model is done, the site distils a personalised model from it, for this fraction of the run's steps. 0:
+    no personalised model, which is the default with an outer optimizer, and with more than 500 million trained weights."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:

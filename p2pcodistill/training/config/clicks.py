@@ -50,4 +50,4 @@ class ClicksConfig(DataSource):
     hidden_sizes: tuple[PositiveInt, ...] = (128, 64, 32)
     """Widths of the hidden layers; the paper's are 2560, 1024 and 256."""
     activation: Literal["relu", "gelu", "smelu"] = "relu"
-    """Activation of the hidden layers. `gelu` and `smelu` are smooth: predictions change less when a model is retrained."""
+    """Activation of the hidden layers."""

@@ -40,8 +40,7 @@ class ImagesConfig(DataSource):
     name: Literal["images"]
     """An image classifier; without `data`, it trains on scikit-learn's 1797 digits."""
     pretrained: Annotated[str, Field(min_length=1)] | None = None
-    """Fine-tune this image classifier of transformers: its name on the Hugging Face hub, or a folder. Its preprocessing
-    comes with it."""
+    """Fine-tune this image classifier of transformers: its name on the Hugging Face hub, or a folder."""
     revision: str = "main"
     """Branch, tag or commit of `pretrained` on the hub."""
     adapter_rank: NonNegativeInt = 8

@@ -65,14 +65,13 @@ class TableConfig(DataSource):
     time_column: str | None = None
     """For Cox's model, which needs `[sums]`: the time until the event or censoring. The second of `classes` is the event."""
     exposure_column: str | None = None
-    """For counts, which need `[sums]`: what each was counted over, such as person-years. Its logarithm is the offset of a
-    Poisson regression, whose coefficients are then those of the rate."""
+    """For counts, which need `[sums]`: what each was counted over, such as person-years."""
     complete_cases: bool = False
     """With `[sums]`: leave out every row with a missing value in a column of the model, as R does; false: impute
     missing values. `p2pcodistill new` writes true if `penalty` is 0."""
     penalty: NonNegativeFloat | None = None
     """With `[sums]`: the ridge penalty on standardised columns (scikit-learn's `alpha`, or 1/`C`), for predictions; none: it
-    is chosen from the data. Estimates, intervals and p-values always come from the fit without a penalty."""
+    is chosen from the data."""
     site_intercepts: bool = False
     """With `[sums]`: whether each site has an intercept of its own, so that the coefficients are adjusted for the site."""
     num_buckets: Annotated[int, Field(ge=2, le=MAX_CATEGORIES)] = 4096

@@ -49,7 +49,7 @@ class SharedExamplesConfig(StrictModel):
     """Files or folders with these examples, the same at all sites; they need no labels. Empty: some of the task's data
     are set aside for this, if all sites have the same."""
     max_examples: PositiveInt = 1000
-    """Use at most this many. Predicting more takes longer, so predictions are exchanged less often."""
+    """Use at most this many."""
     batch_size: NonNegativeInt = 8
     """Shared examples per step and rank, beside the site's own; 0: exchange weights all the same, for comparisons."""
     num_labelled: NonNegativeInt = 0

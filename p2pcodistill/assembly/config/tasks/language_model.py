@@ -50,8 +50,7 @@ class LanguageModelConfig(DataSource):
     keeps_vocab_size: bool = False
     """Whether the architecture's `vocab_size` pads the embedding. Otherwise, the number of tokens replaces it."""
     pretrained: str | None = None
-    """Fine-tune this causal language model instead: its name on the Hugging Face hub, or a folder. Its tokenizer comes with
-    it."""
+    """Fine-tune this causal language model instead: its name on the Hugging Face hub, or a folder."""
     revision: str = "main"
     """Branch, tag or commit of `pretrained` on the hub."""
     adapter_rank: NonNegativeInt = 8
