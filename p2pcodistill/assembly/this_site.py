@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.config.strict import StrictModel
@@ -39,6 +41,33 @@ class Site:
     seed: int
     folder: Path
     only_tests: bool = False
+
+    def partition(self, labels: Iterable[Any], *, dirichlet: float | None = None) -> list[int]:
+        """Divide one data set among all sites, and return this site's part.
+
+        Sites with the same labels and `seed` get disjoint parts that cover the data set. No global random number
+        generator is used.
+
+        Args:
+            labels: The class of each example, as a list, array or tensor. An IID partition only uses their number.
+            dirichlet: Divide each class by a draw from the Dirichlet distribution with this concentration (Hsu et al.
+                2019): 0.1 gives strong label skew, and 100 almost none. By default, the parts are IID and of equal size.
+
+        Returns:
+            The indices of this site's examples, shuffled. A site that only tests gets none.
+
+        Raises:
+            ConfigError: The labels are no classes, or there are too few examples for so many sites.
+
+        Examples:
+            ```python
+            shard = torch.utils.data.Subset(dataset, p2pcodistill.site().partition(dataset.targets, dirichlet=0.5))
+            ```
+        """
+        from p2pcodistill.assembly.partition import partition  # late: nodes do not import NumPy
+
+        parts = partition(labels, self.num_sites, self.seed, dirichlet)
+        return parts[self.number] if self.number < self.num_sites else []
 
 
 def site() -> Site:
@@ -113,6 +142,8 @@ class Simulation(StrictModel):
     """The number of sites that share that budget."""
     num_budgets: int = 1
     """The number of sites whose budgets this run pools, if the script's budget is that of one site."""
+    has_test_curve: bool = False
+    """Whether the script's `test` is also called during training, for the plots of `simulate --metric`."""
 
     def budget(self, of_script: int | None) -> int | None:
         """The tokens for this run, if the script has passed these to `join`."""
