@@ -20,8 +20,9 @@ from p2pcodistill.report.sample import rows_needed
 ALPHA = 0.04
 """The share of simulations of equal arms that get a verdict. It leaves a margin to the 5 % that the manual promises."""
 BASELINE_ALPHA, PAIRS_ALPHA, SITES_ALPHA = 0.025, 0.01, 0.005
-"""The parts of `ALPHA` for the three kinds of families."""
+"""The parts of `ALPHA` for the three kinds of families. The last is divided among the arms."""
 MIN_GAP_RATIO = 0.001
+"""A smaller gap is a tie, however steady it is: it would change nobody's choice."""
 LARGE_GAP_RATIO = 0.05
 """With one seed, a smaller gap is only probable. With several, a larger one that fails the test calls for more seeds."""
 NUM_SEEDS = 3
@@ -116,7 +117,7 @@ def _significant[Key: Hashable](
     gaps = {key: each.log_ratios for key, each in family.items() if each.is_finite and len(each.losses) > 1}
     if not gaps:
         return set()
-    from scipy.special import stdtrit  # late: most reports do without
+    from scipy.special import chdtri, stdtrit  # late: most reports do without
 
     def critical(freedom: float, num_tests: float) -> float:
         return -float(stdtrit(freedom, alpha / max(1.0, num_tests) / 2))
@@ -125,6 +126,11 @@ def _significant[Key: Hashable](
     squares = {key: math.fsum((gap - means[key]) ** 2 for gap in each) for key, each in gaps.items()}
     freedoms = {key: len(each) - 1 for key, each in gaps.items()}
     pooled_variance = math.fsum(squares.values()) / sum(freedoms.values())
+    if num_sites > 1:
+        # Sites differ in their noise, and the mean variance would let the noisy ones pass. So the largest counts, less
+        # what chance adds to the largest of so many equal ones.
+        by_chance = {each: float(chdtri(each, 0.5 / len(gaps))) for each in {*freedoms.values()}}
+        pooled_variance = max(pooled_variance, *(squares[key] / by_chance[freedoms[key]] for key in gaps))
     pooled_freedom = fmean(freedoms.values()) * (num_arms - 1)
     # Sites may share all of their noise, or none of it.
     pooled_critical = max(
