@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import atexit
 import hashlib
+import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -25,6 +26,7 @@ from p2pcodistill.core.group.joining import await_start
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.models.hooks import add_forward_hook, add_forward_pre_hook
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.own_model.events import (
@@ -34,11 +36,14 @@ from p2pcodistill.own_model.events import (
     UNSEEDED,
     ComparisonSpoilt,
     HeldOutCounted,
+    ProgressTested,
     StartFingerprinted,
 )
 from p2pcodistill.results.changes import is_plain
 
 _NUM_SAMPLED = 1 << 14
+_NUM_TEST_POINTS = 20
+"""Of a test curve. Without a planned length, its points are a tenth of the steps so far apart."""
 _MAX_CHOSEN_SEED = 1 << 40
 """PyTorch seeds itself with a far larger number."""
 
@@ -66,6 +71,7 @@ class SimulatedCodistiller(Codistiller):
         self._first_batch: str | None = None
         self._inputs: dict[bool, str | None] = {}  # of the first call with gradients, and of that without
         self._has_stepped = False
+        self._tested_step = 0 if simulation.has_test_curve else math.inf
         self._hook = None
         if not isinstance(model := self.context.model, torch.jit.ScriptModule):  # which takes no hooks
             self._hook = add_forward_pre_hook(model, _Hook(self._note_call), with_kwargs=True)
@@ -104,6 +110,21 @@ class SimulatedCodistiller(Codistiller):
             self._has_stepped = True
         self.held_out.clear()
         super().step(is_last=is_last, num_tokens=num_tokens)
+        if not (is_last or self.stop_requested):
+            self._extend_test_curve()
+
+    def _extend_test_curve(self) -> None:
+        """Call the script's `test`, if a point is due. `finish` measures the last one, and a failure ends the curve."""
+        step, planned_steps = self.num_steps, self._planned_steps()
+        interval_steps = planned_steps / _NUM_TEST_POINTS or max(10, step // 10)
+        if step < self._tested_step + interval_steps or step == planned_steps:
+            return
+        model, student = self.context.model, self.context.teachers.student
+        with self._in_call():
+            metrics = self._tester.measure(student if student.module is model else ModelPart(model))
+        self._tested_step = math.inf if metrics is None else step
+        if metrics is not None:
+            self.report(ProgressTested(step, metrics))
 
     def finish(self, evaluate: Evaluate = unmeasured, *, has_trainer: bool = False) -> None:
         """See `Codistiller`."""

@@ -63,6 +63,13 @@ class HeldOutCounted(Event, name="held-out-counted"):
     is_partial: bool = False
 
 
+class ProgressTested(Event, name="progress-tested"):
+    """In a simulation, the script's `test` has returned these `metrics` after `step` updates. They decide nothing."""
+
+    step: int
+    metrics: dict[str, float]
+
+
 class ComparisonSpoilt(Event, name="comparison-spoilt"):
     """The script has done something after which its last loss cannot be set against that of another run."""
 

@@ -19,10 +19,18 @@ from p2pcodistill.report.significance import LossVerdict, Paired, site_verdicts,
 
 _Pairs: TypeAlias = list[tuple[ArmResult, ArmResult]]
 """An arm and its baseline, for each seed."""
+_UNDEFINED = (
+    "the validation metric is undefined there (NaN), as an AUC is on examples of one class: validate with a metric that "
+    "every site can compute, such as the log loss"
+)
+_UNDEFINED_WITHOUT_EXAMPLES = (
+    "the validation metric is undefined there (NaN), and no validation examples were counted: give every site some, on "
+    "which the metric is defined"
+)
 
 
 def against_alone(arms: Sequence[ArmResult], baseline: str | None) -> list[dict[str, Any]]:
-    """For `summary.json`: an entry for each site of each codistilled arm, against the local-only arm `baseline`.
+    """For `summary.json`: an entry for each site of each arm that collaborates, against the local-only arm `baseline`.
 
     Its metrics are means over the seeds under which the site has finished in both. If the verdict is `unknown`, the
     entry says `why`.
@@ -59,7 +67,7 @@ def _paired(arms: Sequence[ArmResult], baseline: str | None) -> dict[str, dict[s
     local = {arm.seed: arm for arm in arms if arm.name == baseline}
     pairs: dict[str, dict[str, _Pairs]] = {}
     for arm in arms:
-        if arm.kind != "codistilled" or arm.seed not in local:
+        if arm.kind == "alone" or arm.seed not in local:
             continue
         for site, history in arm.sites.items():
             of_site = pairs.setdefault(arm.name, {}).setdefault(site, [])
@@ -112,10 +120,7 @@ def _entry(
     outcome, why = found.outcome, None
     has_diverged = any(not (ours.is_undefined or math.isfinite(ours.evaluations[-1][1])) for ours, _ in runs)
     if not has_diverged and any(run.is_undefined for both in runs for run in both):
-        why = (
-            "the validation metric is undefined there (NaN), as an AUC is on examples of one class: validate with a "
-            "metric that every site can compute, such as the log loss"
-        )
+        why = _UNDEFINED if sample else _UNDEFINED_WITHOUT_EXAMPLES
     elif outcome == "unknown":
         why = "the baseline has diverged" if runs else "one of the two runs has not finished"
     elif outcome != "diverged":

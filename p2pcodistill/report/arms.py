@@ -75,6 +75,28 @@ def without_repeated_seeds(arms: Sequence[ArmResult]) -> list[ArmResult]:
     return [arm for arm in arms if arm.seed not in repeated]
 
 
+def dropouts(arms: Iterable[ArmResult]) -> set[tuple[int, str]]:
+    """The seed and the site of each run that a fault has ended early in one of the finished `arms`, and that means over
+    the sites therefore leave out in all of them. None if that would leave an arm without sites."""
+    finished = [arm for arm in arms if arm.is_finished]
+    found = {(arm.seed, site) for arm in finished for site, of in arm.sites.items() if not of.reached_end}
+    return found if all({(arm.seed, site) for site in arm.sites} - found for arm in finished) else set()
+
+
+def without_dropouts(arms: Sequence[ArmResult]) -> list[ArmResult]:
+    """The `arms` without their `dropouts`."""
+    left_out = dropouts(arms)
+    return [
+        replace(
+            arm,
+            sites={site: of for site, of in arm.sites.items() if (arm.seed, site) not in left_out}
+            or arm.sites,
+            num_members=arm.num_sites,
+        )
+        for arm in arms
+    ]
+
+
 def with_like_losses(arms: Sequence[ArmResult]) -> list[ArmResult]:
     """The `arms`, with final losses of one kind.
 

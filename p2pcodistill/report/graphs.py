@@ -6,8 +6,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.ranking import Row, as_good_as_best, has_clear_gain, rank_arms
-from p2pcodistill.report.ranking_text import baseline_doubt, exclusion_lines, gain_in_percent, provisionally
+from p2pcodistill.report.metric_order import ScriptMetric
+from p2pcodistill.report.ranking import Row, as_good_as_best, has_clear_gain, may_recommend, rank_arms
+from p2pcodistill.report.ranking_text import (
+    baseline_doubt,
+    exclusion_lines,
+    gain_in_percent,
+    no_recommendation_lines,
+    provisionally,
+)
 from p2pcodistill.report.verdict_text import sites_in_words
 
 _ALIKE_BYTES_RATIO = 0.95
@@ -20,19 +27,27 @@ def compare_graphs(
     baseline: str | None,
     *,
     metric: str | None = None,
+    order: ScriptMetric | None = None,
     ways: Sequence[Mapping[str, Any]] = (),
     is_complete: bool = True,
     is_virtual: bool = False,
 ) -> dict[str, Any] | None:
     """`rank_arms`, with the `cheapest` graph. `hubs` has the arms to rank, each with its hub if it is a star."""
     ranking = rank_arms(
-        arms, hubs, baseline, metric=metric, ways=ways, is_complete=is_complete, is_virtual=is_virtual
+        arms,
+        hubs,
+        baseline,
+        metric=metric,
+        order=order,
+        ways=ways,
+        is_complete=is_complete,
+        is_virtual=is_virtual,
     )
     if ranking is None:
         return None
     for row in ranking["arms"]:
         row["hub"] = hubs[row["arm"]]
-    return ranking | {"cheapest": _cheapest(as_good_as_best(ranking))}
+    return ranking | {"cheapest": _cheapest(as_good_as_best(ranking)) if may_recommend(ranking) else None}
 
 
 def _cheapest(rows: Sequence[Row]) -> str | None:
@@ -47,6 +62,8 @@ def _cheapest(rows: Sequence[Row]) -> str | None:
 
 def graph_lines(ranking: Mapping[str, Any]) -> list[str]:
     """Which graph to take, and what speaks against it, given what `compare_graphs` has returned."""
+    if lines := no_recommendation_lines(ranking):
+        return lines
     rows = {row["arm"]: row for row in ranking["arms"]}
     if ranking["best"] is None:
         return [

@@ -11,6 +11,7 @@ starts of the node and of its group, and a restarted group resumes from an earli
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -54,7 +55,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.core.words import printable
-from p2pcodistill.own_model.events import ComparisonSpoilt, HeldOutCounted, StartFingerprinted
+from p2pcodistill.own_model.events import ComparisonSpoilt, HeldOutCounted, ProgressTested, StartFingerprinted
 from p2pcodistill.report.peers import PeerHistory, note_peers
 
 Curve: TypeAlias = list[tuple[int, float]]
@@ -103,6 +104,12 @@ class SiteHistory:
     """Held-out loss."""
     evaluation_details: dict[int, EvaluationDetail] = field(default_factory=dict)
     """By step, of the newest evaluation at each."""
+    logged_points: dict[int, EvaluationDetail] = field(default_factory=dict)
+    """By step: the newest value of each metric that was logged there, with or without a loss."""
+    test_points: dict[int, EvaluationDetail] = field(default_factory=dict)
+    """By step: what the script's `test` has returned during training."""
+    round_steps: list[int] = field(default_factory=list)
+    """The steps after which the site has sent its weights, strictly increasing."""
     losses: Curve = field(default_factory=list)
     """Training loss, the mean over the steps since the previous point."""
     staleness: TeacherCurve = field(default_factory=list)
@@ -203,6 +210,8 @@ class SiteHistory:
             note_peers(history.peers, event, state)
             if isinstance(event, AttemptBegun) and not event.is_resumed:
                 history.start, history._counted, history.attempt_unix_s = start, {**counted}, time_s
+            if isinstance(event, Evaluated | MetricsLogged | ProgressTested) and event.metrics:
+                history._note_metrics(event, elapsed_s)
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():
                     pass
@@ -218,6 +227,7 @@ class SiteHistory:
                     )
                 case FramePublished():
                     history.num_keyframes_published += event.kind == "keyframe"
+                    history._note_round(event.step)
                 case Evaluated():
                     history._evaluate(event)
                     history.last_evaluation = event
@@ -284,8 +294,22 @@ class SiteHistory:
         for curve in (self.evaluations, self.losses, self.staleness, self.lag):
             while curve and curve[-1][0] > step:
                 curve.pop()
+        for points in (self.logged_points, self.test_points):
+            for later in [each for each in points if each > step]:
+                del points[later]
+        del self.round_steps[bisect.bisect(self.round_steps, step) :]
         self.num_steps = step
         self.finished = False
+
+    def _note_round(self, step: int) -> None:
+        if step > (self.round_steps[-1] if self.round_steps else 0):
+            self.round_steps.append(step)
+
+    def _note_metrics(self, event: Evaluated | MetricsLogged | ProgressTested, time_s: float) -> None:
+        points = self.test_points if isinstance(event, ProgressTested) else self.logged_points
+        earlier = points[event.step].metrics if event.step in points else {}
+        metrics = {name: _number(value) for name, value in event.metrics.items()}
+        points[event.step] = EvaluationDetail(time_s, self.num_bytes_sent, {**earlier, **metrics})
 
     def _evaluate(self, event: Evaluated) -> None:
         """A script may log another kind of loss than that of `validate`, so its own replace the points that the
@@ -403,6 +427,16 @@ class SiteHistory:
         """What the script's `test` has returned for its final model, as far as it is defined."""
         tested = self.state.own_test
         return {name: value for name, value in tested.figures.items() if value is not None} if tested else {}
+
+    def of_metric(self, name: str, *, is_test: bool = False) -> SiteHistory:
+        """This history with the curve of a logged metric or a test metric as its `evaluations`."""
+        known = self.test_points if is_test else self.logged_points
+        points = {step: point for step, point in known.items() if name in point.metrics}
+        if is_test and self.finished and self.evaluations:
+            last = self.evaluation_details[self.evaluations[-1][0]]
+            points[self.num_steps] = replace(last, metrics={name: self.test_metrics.get(name, math.nan)})
+        curve = [(step, points[step].metrics[name]) for step in sorted(points)]
+        return replace(self, evaluations=curve, evaluation_details=points)
 
     def starts_like(self, other: SiteHistory) -> bool:
         """Whether both runs are known to have begun with the same weights and batch."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
@@ -12,6 +13,21 @@ LOG_LOSS, SQUARED_ERROR = NAMED_LOSSES = "log loss", "squared error"
 """These stand in place of a unit."""
 LOGGED_UNIT = "as logged"
 """That of a script's loss, which only the script knows."""
+_IS_HIGHER_BETTER = (
+    MAIN_METRICS
+    | dict.fromkeys(("acc", "auroc", "dice", "iou", "map", "r2"), True)
+    | dict.fromkeys(
+        ("brier", "cer", "deviance", "ece", "err", "error", "logloss", "mae", "mape", "mse"), False
+    )
+    | dict.fromkeys(("nll", "perplexity", "ppl", "wer"), False)
+)
+
+
+def is_higher_better(metric: str) -> bool | None:
+    """By the words of the name, so that `top1_accuracy` is a score, and `dice_loss` a loss. None if none is known."""
+    words = re.findall(r"[a-z0-9]+", metric.lower())
+    found = [_IS_HIGHER_BETTER[word] for word in ("_".join(words), *words) if word in _IS_HIGHER_BETTER]
+    return all(found) if found else None
 
 
 def loss_in_words(unit: str, form: str = "loss, {}") -> str:

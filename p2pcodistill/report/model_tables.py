@@ -55,7 +55,8 @@ def tables_of_arms(arms: Sequence[ArmResult], baseline: str | None) -> dict[str,
     }
     runs: dict[str, list[Cells]] = {}
     for arm in arms:
-        if arm.kind == "codistilled" and arm.is_finished:
+        has_tests = arm.kind != "alone" and any(of.state.tested for of in arm.sites.values())
+        if (arm.kind == "codistilled" or has_tests) and arm.is_finished:
             cells = {
                 site: [*of.state.tested.values(), *lone.get((arm.seed, site), ())]
                 for site, of in arm.sites.items()

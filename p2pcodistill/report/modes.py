@@ -7,8 +7,15 @@ from statistics import fmean
 from typing import Any
 
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.ranking import as_good_as_best, has_clear_gain, has_gain, rank_arms
-from p2pcodistill.report.ranking_text import baseline_doubt, exclusion_lines, gain_in_percent, provisionally
+from p2pcodistill.report.metric_order import ScriptMetric
+from p2pcodistill.report.ranking import as_good_as_best, has_clear_gain, has_gain, may_recommend, rank_arms
+from p2pcodistill.report.ranking_text import (
+    baseline_doubt,
+    exclusion_lines,
+    gain_in_percent,
+    no_recommendation_lines,
+    provisionally,
+)
 
 
 def compare_modes(
@@ -17,20 +24,28 @@ def compare_modes(
     ways: Sequence[Mapping[str, Any]],
     *,
     metric: str | None = None,
+    order: ScriptMetric | None = None,
     is_complete: bool = True,
     is_virtual: bool = False,
 ) -> dict[str, Any] | None:
-    """`rank_arms` for the arms that have entries in `ways`, with the `cheapest` mode: None without a clear gain."""
-    names = dict.fromkeys(entry["arm"] for entry in ways)
+    """`rank_arms` for all arms that collaborate, with the `cheapest` mode: None without a clear gain."""
+    names = dict.fromkeys(arm.name for arm in arms if arm.kind != "alone")
     ranking = rank_arms(
-        arms, names, baseline, metric=metric, ways=ways, is_complete=is_complete, is_virtual=is_virtual
+        arms,
+        names,
+        baseline,
+        metric=metric,
+        order=order,
+        ways=ways,
+        is_complete=is_complete,
+        is_virtual=is_virtual,
     )
     if ranking is None:
         return None
     for row in ranking["arms"]:
         ratios = [entry["time_ratio"] for entry in ways if entry["arm"] == row["arm"]]
-        row["time_ratio"] = fmean(ratios) if all(ratios) else None
-    close = [*filter(has_clear_gain, as_good_as_best(ranking))]
+        row["time_ratio"] = fmean(ratios) if ratios and all(ratios) else None
+    close = [*filter(has_clear_gain, as_good_as_best(ranking))] if may_recommend(ranking) else []
     if is_virtual:  # `time_ratio` depends on the machine, and the recommendation must repeat
         close.sort(key=lambda row: (row["seconds"], row["bytes_sent"], row["arm"] != ranking["best"]))
     elif all(row["time_ratio"] for row in close):
@@ -42,6 +57,8 @@ def compare_modes(
 
 def mode_lines(ranking: Mapping[str, Any]) -> list[str]:
     """Which mode to take, and what speaks against it, given what `compare_modes` has returned."""
+    if lines := no_recommendation_lines(ranking):
+        return lines
     rows = {row["arm"]: row for row in ranking["arms"]}
     if ranking["best"] is None:
         return exclusion_lines(ranking)

@@ -34,10 +34,13 @@ class Point:
     metrics: Mapping[str, float]
     follows_gap: bool = False
     """Whether the way here from the last point is part of a long stretch in which a site was not evaluated."""
+    num_rounds: float = 0.0
+    """How often a site has sent its weights so far."""
 
 
 AXES: Mapping[str, Callable[[Point], float]] = {
     "steps": lambda point: float(point.step),
+    "rounds": lambda point: point.num_rounds,
     "seconds": lambda point: point.seconds,
     "bytes": lambda point: float(point.num_bytes),
 }
@@ -50,7 +53,8 @@ def _site_curve(history: SiteHistory, late_s: float) -> list[Point]:
     curve = []
     for step, loss in history.evaluations:
         detail = history.evaluation_details[step]
-        curve.append(Point(step, loss, late_s + detail.time_s, _bytes_at(history, step), detail.metrics))
+        point = Point(step, loss, late_s + detail.time_s, _bytes_at(history, step), detail.metrics)
+        curve.append(replace(point, num_rounds=bisect.bisect(history.round_steps, step)))
     if curve and history.reached_end:
         curve[-1] = replace(curve[-1], num_bytes=history.num_bytes_sent)
     return curve
@@ -89,6 +93,7 @@ def mean_curve(histories: Sequence[SiteHistory], *, is_joint: bool = False) -> l
                     sum(point.num_bytes for point in known),
                     {name: fmean(point.metrics[name] for point in known) for name in names},
                     any(point.follows_gap for point in known),
+                    fmean(point.num_rounds for point in known),
                 )
             )
     return points
@@ -150,6 +155,7 @@ def _at(share: float, shares: Sequence[float], curve: Sequence[Point]) -> Point 
             for name in one.metrics.keys() & other.metrics
         },
         follows_gap,
+        between(one.num_rounds, other.num_rounds),
     )
 
 

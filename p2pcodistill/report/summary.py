@@ -24,6 +24,7 @@ from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms, with
 from p2pcodistill.report.graphs import compare_graphs
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import main_metric_of
+from p2pcodistill.report.metric_order import ScriptMetric
 from p2pcodistill.report.modes import compare_modes
 from p2pcodistill.report.notes import notes
 from p2pcodistill.report.peers import PeerHistory
@@ -62,6 +63,7 @@ def summarise(
     has_script: bool = False,
     extra_arms: Collection[str] = (),
     graphs: Mapping[str, str | None] | None = None,
+    order: ScriptMetric | None = None,
     is_complete: bool = True,
     is_virtual: bool = False,
 ) -> Summary:
@@ -74,7 +76,8 @@ def summarise(
     With `has_script`, each site may have its own validation data, and is compared with itself in `ways`. `against_alone`
     has the same entries without those of the `extra_arms`, and `best_way` names the recommended arm.
 
-    The arms in `graphs`, each with its hub, are ranked under that key, and otherwise a script's arms under `modes`. If the
+    The arms in `graphs`, each with its hub, are ranked under that key, and otherwise a script's arms under `modes`, as are
+    those of several kinds. The metric `order` orders the table of that ranking. If the
     run `is_complete`, the winner of the ranking becomes the compared arm of its kind. If it `is_virtual`, nothing that
     was measured on this machine enters that choice.
 
@@ -117,19 +120,29 @@ def summarise(
     metric = main_metric_of(name for arm in arms for of in arm.sites.values() for name in of.final_metrics)
     distinct, baseline = without_repeated_seeds(arms), chosen.get("alone")
     ways = against_alone(distinct, baseline) if has_script else []
+    if has_script and len({arm.kind for arm in arms} - {"alone"}) > 1:
+        graphs = None  # these arms differ in more than their graphs
+    ranking = None
     if graphs:
         ranking = compare_graphs(
             distinct,
             graphs,
             baseline,
             metric=metric,
+            order=order,
             ways=ways,
             is_complete=is_complete,
             is_virtual=is_virtual,
         )
-    else:
+    elif has_script and is_compared:
         ranking = compare_modes(
-            distinct, baseline, ways, metric=metric, is_complete=is_complete, is_virtual=is_virtual
+            distinct,
+            baseline,
+            ways,
+            metric=metric,
+            order=order,
+            is_complete=is_complete,
+            is_virtual=is_virtual,
         )
     winner = ranking and (ranking["cheapest"] or ranking["best"])
     chosen |= {arm.kind: arm.name for arm in arms if arm.name == winner and arm.kind == "codistilled"}

@@ -47,6 +47,8 @@ def headline(summary: Summary) -> str:
         return _site_headline(summary)
     if "graphs" in summary:
         return " ".join(graph_lines(summary["graphs"]))
+    if "modes" in summary and not summary["ways"]:
+        return " ".join(mode_lines(summary["modes"]))
     if summary.get("against_alone"):
         choice = mode_lines(summary["modes"]) if len(summary.get("modes", {}).get("arms", ())) > 1 else []
         return " ".join([*choice, *verdict_lines(headline_entries(summary))])
@@ -82,7 +84,11 @@ def headline(summary: Summary) -> str:
 
 def headline_entries(summary: Summary) -> list[dict[str, Any]]:
     """The verdicts on the sites of the arm that the headline is about."""
-    own = [entry for entry in summary["ways"] if entry["arm"] == summary["compared_arms"].get("codistilled")]
+    ranking = summary.get("modes")
+    name = (ranking and (ranking["cheapest"] or ranking["best"])) or summary["compared_arms"].get(
+        "codistilled"
+    )
+    own = [entry for entry in summary["ways"] if entry["arm"] == name]
     return own or [*summary["ways"]]
 
 

@@ -143,6 +143,13 @@ class Tester:
             else:
                 self._context.report(each)
 
+    def measure(self, part: ModelPart) -> dict[str, float] | None:
+        """On every rank: the test metrics of `part` as it is, without recording them. None if there are none."""
+        if self.test is None:
+            return None
+        scores, _ = self._call(part, None)
+        return None if isinstance(scores, str) else scores[0]
+
     def _call(self, part: ModelPart, load: Callable[[], None] | None) -> tuple[Scores | str, list[bool]]:
         """What `test` returns on rank 0, or why it has failed, and what `watching` has found there."""
         assert self.test is not None, "there is something to call"

@@ -123,10 +123,11 @@ def write_report(
         tiles=tiles if overview is None else [],
         transport_tiles=[*_transport_tiles(summary)] if overview is None else [],
         ranking=ranking and ranking_table(ranking),
+        is_ranked_against_alone=bool(ranking and ranking["alone"]),
         ranked="graph" if "graphs" in summary else "training mode",
         of_arm=f" ({codistilled.name})" if codistilled and has_several else "",
         curves=[*render_plots(curves or {}, plot_folder).values()],
-        quality=quality_table(summary) if summary["is_compared"] else None,
+        quality=quality_table(summary) if summary["is_compared"] and "modes" not in summary else None,
         verdicts=verdict_table(ways, has_reasons=True, is_virtual=summary["is_virtual"]) if ways else None,
         has_script="against_alone" in summary,
         sections="" if overview is None else render_sections(overview),
@@ -301,8 +302,11 @@ def _models(summary: Summary) -> str:
 
 def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Plot | Figure | None]:
     """By the names of their files."""
-    if "against_alone" in summary and ranking_of(summary):  # the other arms are among the `curves`
-        arms = [arm for arm in arms if arm.name in summary["compared_arms"].values()]
+    if "against_alone" in summary and (ranking := ranking_of(summary)):  # the other arms are among the `curves`
+        names = {*summary["compared_arms"].values()}
+        if "codistilled" not in summary["compared_arms"]:
+            names.add(ranking["cheapest"] or ranking["best"])
+        arms = [arm for arm in arms if arm.name in names]
     histories = [history for arm in arms for history in arm.sites.values()]
     drawn: dict[str, Plot | Figure | None] = {}
     if not any(history.has_steps for history in histories):

@@ -9,19 +9,14 @@ from statistics import fmean
 
 from p2pcodistill.cards.overview import UNTESTED, verdict_of
 from p2pcodistill.consortium.study.report.results import MeanAndRange, Replicates, StudyResults
-from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.words import counted
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
+from p2pcodistill.report.main_metric import is_higher_better
 from p2pcodistill.results.status import figure_in_words
 
 MODELS = {"lone_": "local-only baseline", "": "site's model", "consensus_": "consensus model"}
 """By the prefixes of their figures."""
-_IS_HIGHER_BETTER = (
-    MAIN_METRICS
-    | dict.fromkeys(("acc", "balanced_accuracy", "auroc", "roc_auc", "dice", "iou", "map", "r2"), True)
-    | dict.fromkeys(("error", "log_loss", "mae", "mse", "perplexity", "wer"), False)
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +44,7 @@ class StudyComparison:
 
     @property
     def _is_higher_better(self) -> bool | None:
-        return _IS_HIGHER_BETTER.get(self.figure.partition("_")[2].lower().removeprefix("test_"))
+        return is_higher_better(self.figure.partition("_")[2])
 
     def _differences(self, group: Replicates, site: str) -> list[float]:
         """Of the site's model from its baseline, in the runs that have both. Empty if a figure is undefined."""
