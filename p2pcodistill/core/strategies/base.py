@@ -42,6 +42,7 @@ from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.teachers.rollbacks import RollbackMarks
 from p2pcodistill.core.teachers.run_clock import RunClock
+from p2pcodistill.core.teachers.schedule import teachers_due
 from p2pcodistill.core.teachers.staleness import StalenessLimits
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.validation.fit import TeacherWeightFit
@@ -214,6 +215,20 @@ class Context:
             `codistillation.burn_in_steps`, or the current value of its default.
         """
         return self.config.burn_in_steps if self.link is None else self.link.run_clock.burn_in_steps(step)
+
+    def neighbours(self, step: int) -> dict[str, float]:
+        """Return the sites from which this one learns, with the weights of their edges in the communication graph.
+
+        Args:
+            step: The number of completed optimizer steps. It selects the graph of a time-varying topology.
+
+        Returns:
+            The edge weights by the site's name, not normalised, whether or not a checkpoint has arrived yet. It is empty
+            if the site has no teachers, as in the local-only baseline and with a global model.
+        """
+        if self.schedule and self.link is not None and self.config.averaging_share:
+            return dict(self.schedule[self.link.run_clock.exchange_number(step) % len(self.schedule)])
+        return dict(teachers_due(self.config, self.schedule, step))
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """Return the loaded teachers with the student's architecture that are not gated, expired or revoked.

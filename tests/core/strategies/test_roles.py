@@ -12,6 +12,7 @@ from core.strategies.test_auto_averaging import Site, network, train
 from torch import Tensor, nn
 
 from p2pcodistill import CodistillationConfig, Strategy, TeacherLoss
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.unallocated import UnallocatedCopy
@@ -88,6 +89,23 @@ def test_of_two_neighbours_only_the_one_that_does_not_average_teaches() -> None:
     train(60, site, Site(board, "b", ""), Site(board, "c", "", share=0.0))
     assert {name for each in site.told(TeachersWeighed) for name in each.weights} == {"c"}
     assert has_copy(site, "c") and not has_copy(site, "b")
+
+
+@pytest.mark.parametrize("averaging_share", [0.0, 0.5])
+def test_the_context_offers_the_neighbours_of_each_graph_with_their_edge_weights(
+    averaging_share: float,
+) -> None:
+    schedule = [{"b": 2.0, "c": 0.5}, {"c": 1.0}]
+    config = CodistillationConfig(
+        averaging_share=averaging_share, exchange_interval_steps=10, burn_in_steps=0
+    )
+    exchange = MemoryBoard().exchange("a", ["b", "c"])
+    codistiller = Codistiller(network(), config, exchange=exchange, teachers=schedule)
+    assert [codistiller.context.neighbours(step) for step in (0, 9, 10, 20)] == [
+        schedule[at] for at in (0, 0, 1, 0)
+    ]
+    codistiller.close()
+    assert Codistiller(network(), config, exchange=None, teachers=[]).context.neighbours(0) == {}
 
 
 def test_asking_for_the_trusted_teachers_lets_them_teach() -> None:
