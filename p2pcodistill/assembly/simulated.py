@@ -120,7 +120,8 @@ class SimulatedCodistiller(Codistiller):
         if step < self._tested_step + interval_steps or step == planned_steps:
             return
         model, student = self.context.model, self.context.teachers.student
-        with self._in_call():
+        # A real site makes no such call, so it takes no time.
+        with self._stopwatch.paused(), self.global_weights(), self._in_call():
             metrics = self._tester.measure(student if student.module is model else ModelPart(model))
         self._tested_step = math.inf if metrics is None else step
         if metrics is not None:

@@ -25,6 +25,12 @@ class FaultInjected(Event, name="fault-injected"):
         return self.kind in ("kill", "replace", "hostile")
 
 
+class RoundsCounted(Event, name="rounds-counted"):
+    """A site without a node has taken part in `num_rounds` averagings of weights or gradients so far."""
+
+    num_rounds: int
+
+
 class SyntheticMeasured(Event, name="synthetic-measured"):
     """A simulation without training as a whole, at `step` of each site: what has been exchanged by now.
 

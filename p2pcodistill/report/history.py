@@ -11,7 +11,6 @@ starts of the node and of its group, and a restarted group resumes from an earli
 
 from __future__ import annotations
 
-import bisect
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
-from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.assembly.simulation_events import FaultInjected, RoundsCounted
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import (
@@ -86,6 +85,8 @@ class EvaluationDetail:
     num_bytes_sent: int
     """By then."""
     metrics: Mapping[str, float]
+    num_rounds: int = 0
+    """By then."""
 
 
 @dataclass(slots=True)
@@ -108,8 +109,8 @@ class SiteHistory:
     """By step: the newest value of each metric that was logged there, with or without a loss."""
     test_points: dict[int, EvaluationDetail] = field(default_factory=dict)
     """By step: what the script's `test` has returned during training."""
-    round_steps: list[int] = field(default_factory=list)
-    """The steps after which the site has sent its weights, strictly increasing."""
+    num_rounds: int = 0
+    """How often the site has sent its weights or gradients, across restarts."""
     losses: Curve = field(default_factory=list)
     """Training loss, the mean over the steps since the previous point."""
     staleness: TeacherCurve = field(default_factory=list)
@@ -191,7 +192,7 @@ class SiteHistory:
         history = cls()
         state = history.state
         elapsed = Elapsed(counts_pauses=counts_pauses)
-        last_step = 0
+        last_step = published_step = 0
         awaited_s: float | None = None  # when the wait for the teachers' last weights began
         start: StartFingerprinted | None = None  # of this launch, like `counted`
         counted: dict[bool, HeldOutCounted] = {}
@@ -227,14 +228,18 @@ class SiteHistory:
                     )
                 case FramePublished():
                     history.num_keyframes_published += event.kind == "keyframe"
-                    history._note_round(event.step)
+                    # A checkpoint may take several frames, and the initial weights are no round.
+                    history.num_rounds += event.step not in (0, published_step)
+                    published_step = event.step
+                case RoundsCounted():
+                    history.num_rounds = event.num_rounds
                 case Evaluated():
                     history._evaluate(event)
                     history.last_evaluation = event
                     history.num_steps = max(history.num_steps, event.step)
                     metrics = {name: _number(value) for name, value in event.metrics.items()}
                     history.evaluation_details[event.step] = EvaluationDetail(
-                        elapsed_s, state.num_bytes_sent, metrics
+                        elapsed_s, state.num_bytes_sent, metrics, history.num_rounds
                     )
                     history.has_evaluated_global_model = bool(
                         state.global_model and state.global_model.finished
@@ -297,19 +302,16 @@ class SiteHistory:
         for points in (self.logged_points, self.test_points):
             for later in [each for each in points if each > step]:
                 del points[later]
-        del self.round_steps[bisect.bisect(self.round_steps, step) :]
         self.num_steps = step
         self.finished = False
-
-    def _note_round(self, step: int) -> None:
-        if step > (self.round_steps[-1] if self.round_steps else 0):
-            self.round_steps.append(step)
 
     def _note_metrics(self, event: Evaluated | MetricsLogged | ProgressTested, time_s: float) -> None:
         points = self.test_points if isinstance(event, ProgressTested) else self.logged_points
         earlier = points[event.step].metrics if event.step in points else {}
         metrics = {name: _number(value) for name, value in event.metrics.items()}
-        points[event.step] = EvaluationDetail(time_s, self.num_bytes_sent, {**earlier, **metrics})
+        points[event.step] = EvaluationDetail(
+            time_s, self.num_bytes_sent, {**earlier, **metrics}, self.num_rounds
+        )
 
     def _evaluate(self, event: Evaluated) -> None:
         """A script may log another kind of loss than that of `validate`, so its own replace the points that the

@@ -97,7 +97,7 @@ def _metric_columns(ranking: Mapping[str, Any], rows: Sequence[Row], *, has_grap
         metric = ScriptMetric(name, True)
         cells = [_with_half_range(row["test"].get(name), row["test_half_ranges"].get(name)) for row in rows]
         columns[metric] = Column(
-            metric.in_words.replace(" ", "\n", 1), cells, leaves=2 if index < 2 else -index
+            metric.in_words.replace(" ", "\n", 1), cells, leaves={0: 4, 1: 2}.get(index, -index)
         )
     return [column for metric, column in columns.items() if metric != order_of(ranking)]
 

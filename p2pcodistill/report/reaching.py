@@ -54,9 +54,9 @@ def _site_curve(history: SiteHistory, late_s: float) -> list[Point]:
     for step, loss in history.evaluations:
         detail = history.evaluation_details[step]
         point = Point(step, loss, late_s + detail.time_s, _bytes_at(history, step), detail.metrics)
-        curve.append(replace(point, num_rounds=bisect.bisect(history.round_steps, step)))
+        curve.append(replace(point, num_rounds=detail.num_rounds))
     if curve and history.reached_end:
-        curve[-1] = replace(curve[-1], num_bytes=history.num_bytes_sent)
+        curve[-1] = replace(curve[-1], num_bytes=history.num_bytes_sent, num_rounds=history.num_rounds)
     return curve
 
 

@@ -14,7 +14,8 @@ from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.own_model.events import OTHER_MODEL_LOGGED
+from p2pcodistill.own_model.events import OTHER_MODEL_LOGGED, ProgressTested
+from p2pcodistill.results import testing
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -43,3 +44,31 @@ def test_a_loop_that_logs_its_best_checkpoint_for_the_global_model_is_warned(
     assert WorkerWarned(OTHER_MODEL_LOGGED) in events
     codistiller.close()
     assert [each.val_loss for each in events if isinstance(each, Evaluated)][-1] == 1.0
+
+
+def test_a_test_curve_leaves_the_training_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    def test(model: torch.nn.Module) -> tuple[dict[str, float], int]:
+        return {"score": model(torch.randn(8, 2)).mean().item()}, 8
+
+    weights, steps = [], []
+    for has_test_curve in (False, True):
+        torch.manual_seed(0)
+        model, exchange = torch.nn.BatchNorm1d(2), MemoryBoard().exchange("a", ["a"])
+        events: list[object] = []
+        monkeypatch.setattr(exchange, "report", events.append)
+        codistiller = SimulatedCodistiller(
+            Simulation(start_file=Path(), has_test_curve=has_test_curve),
+            model,
+            CodistillationConfig(),
+            exchange=exchange,
+            teachers=[],
+            testing=testing.Testing("a", test),
+        )
+        for _ in range(25):
+            model(torch.randn(8, 2))
+            codistiller.step()
+        codistiller.close()
+        weights.append(model.running_mean)
+        steps.append([each.step for each in events if isinstance(each, ProgressTested)])
+    assert steps == [[], [10, 20]]
+    torch.testing.assert_close(*weights, rtol=0, atol=0)

@@ -15,6 +15,7 @@ import pytest
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.ranking import rank_arms
+from p2pcodistill.report.significance import Paired, site_verdicts
 
 
 def rankings(
@@ -106,6 +107,18 @@ def test_a_gap_of_ten_per_cent_takes_three_seeds_at_low_noise_and_six_at_higher(
     trials = rankings([0.77, 0.7, 0.7], 4, 0.0, noise, 300, num_seeds)
     found = (of["arms"][0]["against_best"] == "worse" for of in trials)
     assert least <= rate(found, f"{num_seeds} seeds, noise {noise}: found") <= most
+
+
+def test_noisy_sites_among_many_quiet_ones_seldom_get_a_verdict() -> None:
+    """A tenth of 256 sites are five times as noisy as the others, under six seeds."""
+    rng, noise_S = np.random.default_rng(0), np.where(np.arange(256) % 10, 0.01, 0.05)
+
+    def has_verdict() -> bool:
+        losses_SR = np.exp(rng.normal(0, noise_S[:, None], (256, 6))).tolist()
+        sites = {str(site): Paired([(loss, 1.0) for loss in of]) for site, of in enumerate(losses_SR)}
+        return any(found.outcome != "tie" for found in site_verdicts({"arm": sites})["arm"].values())
+
+    assert rate((has_verdict() for _ in range(150)), "256 sites of unequal noise: any verdict") < 0.05
 
 
 def test_harm_to_one_site_is_found_although_the_means_are_equal() -> None:

@@ -22,15 +22,16 @@ class Stopwatch:
         self._stack: list[Activity | None] = [None]
         self._since_s = clock()
         self._queued: deque[tuple[Any, Any]] = deque()  # the events before and after teachers on a GPU
+        self.is_paused = False
 
     @property
     def activity(self) -> Activity | None:
         """What this moment counts for."""
-        return self._stack[-1]
+        return None if self.is_paused else self._stack[-1]
 
     def _lap(self) -> None:
         now_s = self._clock()
-        if (activity := self._stack[-1]) is not None:
+        if (activity := self.activity) is not None:
             self._seconds[activity] += now_s - self._since_s
         self._since_s = now_s
 
@@ -53,6 +54,18 @@ class Stopwatch:
         finally:
             self._lap()
             self._stack.pop()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Count this context for nothing, whatever `doing` says within it."""
+        self.await_training()
+        self._lap()
+        self.is_paused = True
+        try:
+            yield
+        finally:
+            self._lap()
+            self.is_paused = False
 
     def await_training(self) -> None:
         """Wait for what is queued on a GPU, which counts as training."""
