@@ -25,10 +25,10 @@ class FaultInjected(Event, name="fault-injected"):
         return self.kind in ("kill", "replace", "hostile")
 
 
-class RoundsCounted(Event, name="rounds-counted"):
-    """A site without a node has taken part in `num_rounds` averagings of weights or gradients so far."""
+class RoundCompleted(Event, name="round-completed"):
+    """In a lockstep arm of a script, the site has mixed its weights after `step` updates, or the gradients for that update."""
 
-    num_rounds: int
+    step: int
 
 
 class SyntheticMeasured(Event, name="synthetic-measured"):

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
-from p2pcodistill.assembly.simulation_events import FaultInjected, RoundsCounted
+from p2pcodistill.assembly.simulation_events import FaultInjected, RoundCompleted
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import (
@@ -231,8 +231,8 @@ class SiteHistory:
                     # A checkpoint may take several frames, and the initial weights are no round.
                     history.num_rounds += event.step not in (0, published_step)
                     published_step = event.step
-                case RoundsCounted():
-                    history.num_rounds = event.num_rounds
+                case RoundCompleted():
+                    history.num_rounds += 1
                 case Evaluated():
                     history._evaluate(event)
                     history.last_evaluation = event

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.simulation_events import RoundsCounted
+from p2pcodistill.assembly.simulation_events import RoundCompleted
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import (
@@ -108,10 +108,10 @@ def test_a_logged_metric_keeps_its_last_point_and_leaves_the_recommendation() ->
 def test_the_curve_of_a_test_metric_ends_with_the_final_model() -> None:
     undone = ProgressTested(30, {"accuracy": 0.0}), replace(STARTED, start_step=20)
     history = site(
-        1.0, 0.9, RoundsCounted(2), ProgressTested(20, {"accuracy": 0.5}), *undone, RoundsCounted(4)
+        1.0, 0.9, RoundCompleted(20), ProgressTested(20, {"accuracy": 0.5}), *undone, RoundCompleted(40)
     )
     curve = mean_curve([history.of_metric("accuracy", is_test=True)])
-    assert [(of.step, of.num_rounds, of.metrics["accuracy"]) for of in curve] == [(20, 2, 0.5), (40, 4, 0.9)]
+    assert [(of.step, of.num_rounds, of.metrics["accuracy"]) for of in curve] == [(20, 1, 0.5), (40, 2, 0.9)]
 
 
 def test_a_site_that_drops_out_of_one_arm_is_left_out_of_all_rows() -> None:
