@@ -109,8 +109,8 @@ class SiteHistory:
     """By step: the newest value of each metric that was logged there, with or without a loss."""
     test_points: dict[int, EvaluationDetail] = field(default_factory=dict)
     """By step: what the script's `test` has returned during training."""
-    num_rounds: int = 0
-    """How often the site has sent its weights or gradients, across restarts."""
+    round_steps: list[int] = field(default_factory=list)
+    """The steps at which the site has sent its weights or gradients, also those that a restart has repeated."""
     losses: Curve = field(default_factory=list)
     """Training loss, the mean over the steps since the previous point."""
     staleness: TeacherCurve = field(default_factory=list)
@@ -192,7 +192,7 @@ class SiteHistory:
         history = cls()
         state = history.state
         elapsed = Elapsed(counts_pauses=counts_pauses)
-        last_step = published_step = 0
+        last_step = 0
         awaited_s: float | None = None  # when the wait for the teachers' last weights began
         start: StartFingerprinted | None = None  # of this launch, like `counted`
         counted: dict[bool, HeldOutCounted] = {}
@@ -229,10 +229,10 @@ class SiteHistory:
                 case FramePublished():
                     history.num_keyframes_published += event.kind == "keyframe"
                     # A checkpoint may take several frames, and the initial weights are no round.
-                    history.num_rounds += event.step not in (0, published_step)
-                    published_step = event.step
+                    if event.step not in (0, *history.round_steps[-1:]):
+                        history.round_steps.append(event.step)
                 case RoundCompleted():
-                    history.num_rounds += 1
+                    history.round_steps.append(event.step)
                 case Evaluated():
                     history._evaluate(event)
                     history.last_evaluation = event
@@ -380,6 +380,11 @@ class SiteHistory:
     def num_bytes_sent(self) -> int:
         """Across restarts of the node, envelopes included."""
         return self.state.num_bytes_sent
+
+    @property
+    def num_rounds(self) -> int:
+        """How often the site has sent its weights or gradients."""
+        return len(self.round_steps)
 
     @property
     def reached_end(self) -> bool:
