@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -37,7 +36,7 @@ def partition(labels: Iterable[Any], num_sites: int, seed: int, alpha: float | N
     order: list[int] = random.permutation(len(values)).tolist()
     if alpha is None:
         return [order[number::num_sites] for number in range(num_sites)]
-    if isinstance(alpha, bool) or not (isinstance(alpha, Real) and 0 < alpha < math.inf):
+    if type(_plain(alpha)) not in (int, float) or not 0 < alpha < math.inf:
         raise ConfigError(
             f"dirichlet= is {alpha!r}: give a number above 0, such as 0.5, or leave it out for IID"
         )

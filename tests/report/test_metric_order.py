@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -112,6 +113,12 @@ def test_the_curve_of_a_test_metric_ends_with_the_final_model() -> None:
     )
     curve = mean_curve([history.of_metric("accuracy", is_test=True)])
     assert [(of.step, of.num_rounds, of.metrics["accuracy"]) for of in curve] == [(20, 1, 0.5), (40, 2, 0.9)]
+
+
+def test_a_stored_test_curve_has_its_rounds() -> None:
+    history = SiteHistory.read(Path(__file__).with_name("stored-test-curve.jsonl"))
+    assert [(step, of.num_rounds) for step, of in history.test_points.items()] == [(10, 1), (20, 2)]
+    assert history.test_points[10].metrics["accuracy"] == pytest.approx(0.277, abs=1e-3)
 
 
 def test_a_site_that_drops_out_of_one_arm_is_left_out_of_all_rows() -> None:
