@@ -401,7 +401,7 @@ class UpdateObserver:
         if not any(isinstance(rate := group.get("lr"), Tensor) or rate != 0 for group in groups):
             return
         weights = (weight for group in groups for weight in reversed(group["params"]))
-        gradients = (to_local(gradient) for weight in weights if (gradient := weight.grad) is not None)
+        gradients: Iterator[Tensor] = (to_local(each.grad) for each in weights if each.grad is not None)
         if (first := next(gradients, None)) is None:
             return
         if isinstance(overflow := getattr(optimizer, "found_inf", None), Tensor):
