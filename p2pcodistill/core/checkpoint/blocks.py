@@ -7,11 +7,14 @@ of a large one, and no result depends on the boundaries between pieces.
 from __future__ import annotations
 
 import bisect
+import functools
 import itertools
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.stacks import without_autocast
@@ -19,6 +22,7 @@ from p2pcodistill.core.checkpoint.stacks import without_autocast
 BLOCK_ELEMENTS = 1024
 """The number of elements that share a scale."""
 _WORD_BYTES = 8
+_NUMPY_DTYPES = frozenset({torch.float16, torch.float32, torch.int64, torch.uint8})
 
 
 def num_blocks(num_elements: int) -> int:
@@ -26,9 +30,28 @@ def num_blocks(num_elements: int) -> int:
     return -(-num_elements // BLOCK_ELEMENTS)
 
 
+def first_indices(sizes: Sequence[int]) -> NDArray[np.intp]:
+    """Where each part of a joined array begins, as `reduceat` takes it."""
+    return np.array([*itertools.accumulate(sizes[:-1], initial=0)])
+
+
 def flat(tensor: Tensor) -> Tensor:
     """A flat view of a contiguous tensor."""
     return tensor if tensor.ndim == 1 else tensor.view(-1)
+
+
+def host_bytes(tensor: Tensor) -> NDArray[np.uint8]:
+    """The bytes of a contiguous tensor, as a flat array: the tensor's own memory if that is on the host. NumPy's views take
+    a third of the time of PyTorch's."""
+    if tensor.is_cpu and tensor.dtype in _NUMPY_DTYPES and not tensor.requires_grad:
+        return tensor.numpy().reshape(-1).view(np.uint8)
+    return tensor.reshape(-1).view(torch.uint8).cpu().numpy()
+
+
+@functools.lru_cache(maxsize=256)
+def _host_zeros(size: int, dtype: torch.dtype) -> Tensor:
+    """Shared padding. That of a GPU is not shared, since it would be read on several streams."""
+    return torch.zeros(size, dtype=dtype, device="cpu")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,9 +75,8 @@ class Piece:
             values = torch.zeros(num_elements, dtype=first.dtype, device=device)
             torch._foreach_copy_(self._without_padding(values), parts, non_blocking=non_blocking)
             return values.view(-1, BLOCK_ELEMENTS)
-        zeros = {
-            size: [first.new_zeros(pad)] if (pad := -size % BLOCK_ELEMENTS) else [] for size in {*self.sizes}
-        }
+        make = functools.partial(_host_zeros, dtype=first.dtype) if first.is_cpu else first.new_zeros
+        zeros = {size: [make(pad)] if (pad := -size % BLOCK_ELEMENTS) else [] for size in {*self.sizes}}
         padded = [each for part, size in zip(parts, self.sizes, strict=True) for each in (part, *zeros[size])]
         with without_autocast():
             return torch.cat(padded).view(-1, BLOCK_ELEMENTS)

@@ -16,13 +16,14 @@ from typing import BinaryIO
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import host_bytes
 from p2pcodistill.core.checkpoint.codec.decoder import decode_tensor
 from p2pcodistill.core.checkpoint.codec.entries import EXACT, TensorEntry
 from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES, compress_raw
 from p2pcodistill.core.checkpoint.codec.frames import FrameWriter, read_footer, read_header, read_pieces
 from p2pcodistill.core.checkpoint.codec.measure import checksum_each, checksum_tensor
 from p2pcodistill.core.checkpoint.codec.pieces import exact_jobs
-from p2pcodistill.core.checkpoint.codec.reference import combine_checksums, host_bytes
+from p2pcodistill.core.checkpoint.codec.reference import combine_checksums
 from p2pcodistill.core.checkpoint.initial_weights import with_final_mark
 from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
 from p2pcodistill.core.checkpoint.position import RunPosition

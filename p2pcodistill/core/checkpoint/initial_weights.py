@@ -13,13 +13,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import first_indices
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places, sample_rows
 from p2pcodistill.core.checkpoint.init_similarity import Carrier, InitSimilarity, accepting_near
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
-from p2pcodistill.core.checkpoint.stacks import mean_squares, stack, stack_flattened, stackable_groups
+from p2pcodistill.core.checkpoint.stacks import mean_squares, stack_flattened, stackable_groups
 from p2pcodistill.core.distributed.shards import values_at
 
 MAX_HIDDEN_SHARE = 0.25
@@ -178,10 +180,17 @@ class InitFingerprint:
 
 def is_same_init(own: Tensor, told: Tensor) -> bool:
     """Whether two tensors called `START` describe the same weights."""
-    if (told.dtype, told.shape) != (own.dtype, own.shape) or not own.isfinite().all():
+    if (told.dtype, told.shape) != (own.dtype, own.shape):
         return False
+    return _are_close(own.float().numpy(force=True).tobytes(), told.float().numpy(force=True).tobytes())
+
+
+@functools.lru_cache(maxsize=8)
+def _are_close(own_bytes: bytes, told_bytes: bytes) -> bool:
+    """Each checkpoint is compared several times, and all sites with one start send the same bytes."""
+    own, told = (torch.from_numpy(np.frombuffer(each, np.float32).copy()) for each in (own_bytes, told_bytes))
     size = float(own.abs().mean()) if own.numel() else 0.0
-    return torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * size)
+    return bool(own.isfinite().all()) and torch.allclose(told, own, rtol=_TOLERANCE, atol=_TOLERANCE * size)
 
 
 def init_similarity_of(state: Snapshot) -> InitSimilarity:
@@ -239,8 +248,8 @@ def _parameters_of(state: Snapshot) -> dict[str, Tensor]:
     }
 
 
-def _sample_stacks(parameters: Mapping[str, Tensor]) -> list[tuple[list[str], Tensor]]:
-    """The names of some `parameters`, and a row of samples for each, on the host."""
+def _sample_joined(parameters: Mapping[str, Tensor]) -> tuple[dict[str, int], Tensor]:
+    """The samples of all `parameters` in one tensor on the host, and how many of them each has, in their order there."""
     groups, chosen = stackable_groups(parameters), list[Tensor]()
     for names in groups:
         if len(names) == 1:
@@ -248,24 +257,26 @@ def _sample_stacks(parameters: Mapping[str, Tensor]) -> list[tuple[list[str], Te
             chosen.append(values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES)))
         else:
             chosen.append(sample_rows(stack_flattened(parameters, names), MIN_SAMPLES).float().reshape(-1))
+    counts = {name: min(parameters[name].numel(), MIN_SAMPLES) for names in groups for name in names}
     if not chosen:
-        return []
+        return counts, torch.zeros(0, device="cpu")
     # One transfer from an accelerator, also if the model is spread over several.
-    together = torch.cat([samples.detach().to(chosen[0].device) for samples in chosen]).cpu()
-    parts = together.split_with_sizes([*map(len, chosen)])
-    return [(names, part.view(len(names), -1)) for names, part in zip(groups, parts, strict=True)]
+    device = chosen[0].device
+    return counts, torch.cat([samples.to(device) for samples in chosen]).detach().cpu()
 
 
 def _sample(state: Snapshot) -> dict[str, Tensor]:
-    parameters, found = _parameters_of(state), dict[str, Tensor]()
-    for names, samples_TS in _sample_stacks(parameters):
-        found.update(zip(names, samples_TS.unbind(), strict=True))
+    parameters = _parameters_of(state)
+    counts, samples = _sample_joined(parameters)
+    found = dict(zip(counts, samples.split_with_sizes([*counts.values()]), strict=True))
     return {name: found[name] for name in parameters}
 
 
 def _moved_squares(state: Snapshot, start: Mapping[str, Tensor]) -> dict[str, float]:
     """The mean square by which each parameter differs from these samples of its `start`."""
-    found: dict[str, float] = {}
-    for names, samples_TS in _sample_stacks(_parameters_of(state)):
-        found.update(zip(names, (samples_TS - stack(start, names)).square().mean(1).tolist(), strict=True))
-    return found
+    counts, samples = _sample_joined(_parameters_of(state))
+    if not counts:
+        return {}
+    squares, sizes = (samples - torch.cat([start[name] for name in counts])).square_(), [*counts.values()]
+    means = np.add.reduceat(squares.numpy(), first_indices(sizes), dtype=float) / sizes
+    return dict(zip(counts, means.tolist(), strict=True))

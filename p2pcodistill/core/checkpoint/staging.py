@@ -95,6 +95,14 @@ class CopyStream:
         """A new tensor on the host, for the rows of `run`."""
         return torch.empty(shape, dtype=dtype, device=HOST, pin_memory=self.gpu is not None)
 
+    def fits_one_piece(self, tensors: Sequence[Tensor]) -> bool:
+        """Whether the host would work on these `tensors`, and all of them together are no larger than one of its pieces."""
+        return (
+            self.gpu is None
+            and sum(each.nbytes for each in tensors) <= HOST_PIECE_BYTES
+            and all(each.is_cpu for each in tensors)
+        )
+
     def run(self, compute: Arithmetic, inputs: Sequence[Operand], outputs: Sequence[Operand]) -> None:
         """Fill the `outputs` with what `compute` makes of the `inputs`, of which the first is no table. An output may be an
         input. If training leaves the GPU no room, the host does the work."""

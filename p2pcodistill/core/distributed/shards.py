@@ -77,7 +77,7 @@ def values_at(tensor: Any, places: Tensor) -> Tensor:
     this, in the same order. Of plain shards, only these numbers travel. Nothing waits for a GPU."""
     if (cut := shard_slices(tensor)) is None or not cut:
         flat = full_tensor(tensor).reshape(-1)
-        return flat[queued_to(flat.device, places)].float()
+        return flat.index_select(0, places if flat.is_cpu else queued_to(flat.device, places)).float()
     from torch.distributed.tensor import DTensor, Partial
 
     own, mesh = to_local(tensor), tensor.device_mesh

@@ -112,11 +112,13 @@ class StoredFrames:
         self._is_stopped = True
 
     def _map(self, path: Path) -> memoryview:
-        """A frame's bytes, without a copy of them all: the store's files never change."""
+        """A frame's bytes. A large frame is mapped instead of copied, since the store's files never change."""
         with path.open("rb") as file:
             num_bytes = os.fstat(file.fileno()).st_size
             # A file that cannot be read may claim to be empty.
             require_frame_size(num_bytes or len(file.read(1)), self._max_frame_bytes)
+            if num_bytes <= _BLOCK_BYTES:
+                return memoryview(file.read(num_bytes))
             # What a disk cannot read is an error here; in the map, it would be the end of this process.
             block = bytearray(_BLOCK_BYTES)
             while file.readinto(block):

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, num_blocks
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, host_bytes, num_blocks
 from p2pcodistill.core.checkpoint.codec.codes import Codes, Segment, SegmentCodes, segments_of
 from p2pcodistill.core.checkpoint.codec.entries import (
     CODE_PIECES,
@@ -38,12 +38,13 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     decode_int8,
     decode_lossless,
 )
-from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors, host_bytes
+from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors
 from p2pcodistill.core.checkpoint.codec.threads import Job
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.checkpoint.stacks import copy_each
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.allocation import empty_tensor
+from p2pcodistill.core.distributed.profiling import phase
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 
@@ -79,7 +80,7 @@ def decode_frame(
     copy_stream = copy_stream or CopyStream(None, sum(entry.num_elements for entry in header.entries))
     if header.base is None and schema is not None:
         schema.check(header.schema, is_header=True)
-    with torch.profiler.record_function(_PHASE):
+    with phase(_PHASE):
         reference = _decode(view, header, base, {}, copy_stream, into)
         if header.base is None and schema is not None and schema.base_tag is not None:
             schema.check(reference.schema)
@@ -109,7 +110,7 @@ def decode_shards(
     if header.base is None:
         schema.check(header.schema, is_header=True)
     copy_stream = copy_stream or CopyStream(None, sum(entry.num_elements for entry in header.entries))
-    with torch.profiler.record_function(_PHASE):
+    with phase(_PHASE):
         return _decode(view, header, base, cuts, copy_stream)
 
 

@@ -63,6 +63,7 @@ from p2pcodistill.core.checkpoint.stacks import copy_each, stack_flattened, stac
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.allocation import empty_tensor
+from p2pcodistill.core.distributed.profiling import phase
 
 _KEYFRAME_DTYPES = {
     "fp16": torch.float16,
@@ -454,7 +455,7 @@ class FrameEncoder:
 
 @contextlib.contextmanager
 def _encoding(copy_stream: CopyStream) -> Iterator[None]:
-    with torch.profiler.record_function("p2pcodistill.encode"), copy_stream.entered():
+    with phase("p2pcodistill.encode"), copy_stream.entered():
         yield
 
 

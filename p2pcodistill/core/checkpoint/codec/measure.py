@@ -1,20 +1,22 @@
 """Computes the statistics of a tensor that the encoder needs: its largest magnitude, its sum of squares, and its
 checksum.
 
-All are computed for each block, on a `CopyStream`. The host only adds up the blocks of each tensor.
+All are computed for each block, on a `CopyStream`. The host only adds up the blocks of each tensor. NumPy computes the
+checksums of a checkpoint that fits one piece of the host, since the number of calls is then all that counts.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, num_blocks
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, first_indices, flat, host_bytes, num_blocks
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.errors import NonFiniteError
 
@@ -33,7 +35,7 @@ def largest_of_each(tensors: Iterable[Tensor], copy_stream: CopyStream | None = 
         if group[0].is_floating_point():
             largest_B = copy_stream.table(sum(counts), dtype=_comparable(group[0].dtype))
             copy_stream.run(_largest_of_blocks, [group], [largest_B])
-            largest_T = np.maximum.reduceat(largest_B.double().numpy(), np.cumsum([0, *counts[:-1]]))
+            largest_T = np.maximum.reduceat(largest_B.double().numpy(), first_indices(counts))
             for index, largest in zip(indices, largest_T.tolist(), strict=True):
                 found[index] = largest
     return found
@@ -69,7 +71,7 @@ def squares_of_each(tensors: Iterable[Tensor], copy_stream: CopyStream | None = 
         copy_stream.run(
             _norms_of_blocks, [group], [norms_B := copy_stream.table(sum(counts), dtype=torch.float32)]
         )
-        squares_T = np.add.reduceat(np.square(norms_B.numpy(), dtype=float), np.cumsum([0, *counts[:-1]]))
+        squares_T = np.add.reduceat(np.square(norms_B.numpy(), dtype=float), first_indices(counts))
         for index, squares in zip(indices, squares_T.tolist(), strict=True):
             found[index] = squares
     return found
@@ -88,6 +90,8 @@ def checksum_each(
     that of the whole.
     """
     copy_stream, tensors = copy_stream or CopyStream(), [*tensors]
+    if tensors and copy_stream.fits_one_piece(tensors):
+        return _checksums_at_once(tensors, first_byte)
     found = [0] * len(tensors)
     for indices, group, counts in _by_dtype(tensors):
         block_rows = BLOCK_ELEMENTS * group[0].itemsize // _ROW_BYTES
@@ -96,14 +100,36 @@ def checksum_each(
             copy_stream.table(sum(counts), dtype=torch.int64),
         )
         copy_stream.run(_sums_of_blocks, [group], [rows_BK, columns_B])
-        firsts_T = np.cumsum([0, *counts[:-1]])
-        blocks_B = np.arange(len(columns_B)) - firsts_T.repeat(counts)
-        numbers_BK = block_rows * blocks_B[:, None] + np.arange(block_rows) + first_byte // _ROW_BYTES
-        by_row_B = (rows_BK.numpy() * (2 * numbers_BK + 1)).sum(1)
-        added_B = by_row_B.view(np.uint64) + columns_B.numpy().view(np.uint64) * np.uint64(MIX)
-        for index, checksum in zip(indices, np.add.reduceat(added_B, firsts_T).tolist(), strict=True):
+        checksums = _add_blocks(rows_BK.numpy(), columns_B.numpy(), counts, first_byte)
+        for index, checksum in zip(indices, checksums, strict=True):
             found[index] = checksum
     return found
+
+
+def _checksums_at_once(tensors: Sequence[Tensor], first_byte: int) -> list[int]:
+    """Each row is a block here. An empty tensor has one of zeros, which adds nothing."""
+    counts = [each.nbytes // _ROW_BYTES + 1 for each in tensors]
+    padded = (
+        host_bytes(each).tobytes().ljust(count * _ROW_BYTES, b"\0")
+        for each, count in zip(tensors, counts, strict=True)
+    )
+    words_BW = np.frombuffer(b"".join(padded), np.int64).reshape(-1, _ROW_WORDS)
+    mixed_BW = (words_BW >> 32) + words_BW
+    columns_B = mixed_BW @ np.arange(1, 2 * _ROW_WORDS, 2)
+    return _add_blocks(mixed_BW.sum(1, keepdims=True), columns_B, counts, first_byte)
+
+
+def _add_blocks(
+    rows_BK: NDArray[np.int64], columns_B: NDArray[np.int64], counts: list[int], first_byte: int
+) -> list[int]:
+    """The checksums of tensors that have these `counts` of blocks, given their `_sums_of_blocks`."""
+    block_rows, firsts_T = rows_BK.shape[1], first_indices(counts)
+    blocks_B = np.arange(len(columns_B)) - firsts_T.repeat(counts)
+    numbers_BK = block_rows * blocks_B[:, None] + np.arange(block_rows) + first_byte // _ROW_BYTES
+    by_row_B = (rows_BK * (2 * numbers_BK + 1)).sum(1)
+    added_B = by_row_B.view(np.uint64) + columns_B.view(np.uint64) * np.uint64(MIX)
+    checksums: list[int] = np.add.reduceat(added_B, firsts_T).tolist()
+    return checksums
 
 
 def _sums_of_blocks(values_BE: Tensor) -> tuple[Tensor, Tensor]:

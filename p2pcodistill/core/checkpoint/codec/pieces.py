@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, host_bytes
 from p2pcodistill.core.checkpoint.codec.codes import SegmentCodes
 from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
 from p2pcodistill.core.checkpoint.codec.entropy import (
@@ -30,7 +30,6 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     encode_int8,
     encode_lossless,
 )
-from p2pcodistill.core.checkpoint.codec.reference import host_bytes
 from p2pcodistill.core.checkpoint.codec.threads import CodecThreads, Job
 
 PieceJob: TypeAlias = Job[list[bytes]]

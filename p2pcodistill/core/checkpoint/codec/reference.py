@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
@@ -92,10 +90,3 @@ def combine_checksums(checksums: Iterable[int]) -> int:
 def raw_bytes(tensor: Tensor) -> Tensor:
     """The bytes of a contiguous tensor, as a flat uint8 view."""
     return tensor.reshape(-1).view(torch.uint8)
-
-
-def host_bytes(tensor: Tensor) -> NDArray[np.uint8]:
-    """The same for NumPy: the tensor's own memory if that is on the host. NumPy's views take a third of the time."""
-    if tensor.is_cpu and tensor.dtype in (torch.float16, torch.float32) and not tensor.requires_grad:
-        return tensor.numpy().reshape(-1).view(np.uint8)
-    return raw_bytes(tensor).cpu().numpy()

@@ -12,11 +12,13 @@ only each tensor's owning rank computes (`owners`). In shape suffixes, B counts 
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
@@ -25,6 +27,7 @@ from p2pcodistill.core.checkpoint.blocks import flat, num_blocks
 from p2pcodistill.core.checkpoint.slabs import host_copies
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.checkpoint.staging import MAX_STAND_IN_BYTES, Arithmetic, CopyStream, run_in_line
+from p2pcodistill.core.distributed.profiling import phase
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.copying import buffers_of
@@ -141,14 +144,14 @@ class AveragingUpdate:
 
     def add_to(self, state: Tensors) -> None:
         """Apply the averaging step to the tensors of `state`, in place."""
-        with torch.profiler.record_function("p2pcodistill.move"):
+        with phase("p2pcodistill.move"):
             for names, position, ends in self._parts(state):
                 _compute(partial(_averaged, self.share, position), [state, self.theirs, *ends], names, state)
             self.owners.broadcast(state, self.theirs)
 
     def assign_origin(self, state: Tensors) -> None:
         """Overwrite the tensors of `state` with the values of the origin."""
-        with torch.profiler.record_function("p2pcodistill.move"):
+        with phase("p2pcodistill.move"):
             for names, position, ends in self._parts(state):
                 _compute(partial(_origin, position), [state, *ends], names if ends else (), state)
             self.owners.broadcast(state, self.theirs)
@@ -207,7 +210,7 @@ class WeightBackup:
 
     def take(self, state: Tensors, names: Iterable[str], made: Sequence[Snapshot] = ()) -> None:
         """Back up the named tensors of `state`. The previous backup is freed first. See `copy_of` for `made`."""
-        with torch.profiler.record_function("p2pcodistill.backup"):
+        with phase("p2pcodistill.backup"):
             self.names, self._copy = [*names], Snapshot(0, {}, {})
             self._copy = copy_of(state, self._owners.own(self.names), self._copy_stream, made)
 
@@ -226,7 +229,7 @@ def assign_average(
 ) -> None:
     """Overwrite the named tensors of `state` with their mean over the `sources`. Each tensor is computed by its owner and
     then broadcast, so all ranks have to call this."""
-    with torch.profiler.record_function("p2pcodistill.mean"):
+    with phase("p2pcodistill.mean"):
         _compute(_mean, [state, *sources], owners.own(names), state)
         owners.broadcast(state, names)
 
@@ -236,18 +239,17 @@ def distance_and_size(
 ) -> tuple[float, float]:
     """Return the root mean square (RMS) of `theirs - own` and the RMS of `own`, over the named tensors. All ranks have to
     call this, and they may name different tensors."""
-    with torch.profiler.record_function("p2pcodistill.distance"):
+    with phase("p2pcodistill.distance"):
         sizes, start = [own[name].numel() for name in names], 0
         device = next((own[name].device for name in names if not own[name].is_cpu), "cpu")
         norms_2B = torch.empty(2, sum(map(num_blocks, sizes)), dtype=torch.float32, device=device)
         for _, flats in _groups([own, theirs], names):
             run_in_line(_norms, flats, norms_2B[:, start:].unbind())
             start += sum(num_blocks(each.numel()) for each in flats[0])
-        count = torch.tensor([sum(sizes)], dtype=torch.float64, device="cpu")
-        sums = torch.cat([norms_2B.cpu().double().square().sum(1), count])
-        ranks.all_reduce(sums)
-        distance, size = (sums[:2] / sums[2].clamp_min(1)).sqrt().tolist()
-    return distance, size
+        squares = np.square(norms_2B.numpy(force=True), dtype=float).sum(1)
+        ranks.all_reduce(sums := torch.from_numpy(np.append(squares, sum(sizes))))
+    of_distance, of_size, count = sums.tolist()
+    return math.sqrt(of_distance / max(1, count)), math.sqrt(of_size / max(1, count))
 
 
 def floats_of(part: ModelPart) -> dict[str, Tensor]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -24,6 +25,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.devices import gpu_of
+from p2pcodistill.core.distributed.profiling import phase
 from p2pcodistill.core.strategies.averaging.arithmetic import (
     AveragingUpdate,
     ReferenceWeights,
@@ -121,6 +123,9 @@ class AveragingSteps:
         self._bank.owners = self.owners.rank_of
         self.backup = WeightBackup(self.owners, self.copy_stream)
         self.validation = AveragingValidator(context, self.backup)
+        self._opened = (
+            ExitStack()
+        )  # keeps the student open from one teacher to the next, until a model has to run
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # the validation loss of the student's initial weights
         # The teacher and the step of the last adoption, if it did not lower the loss.
@@ -155,7 +160,7 @@ class AveragingSteps:
         self._mixing.note_exchange(step)
         if self._unlike.keys() == self._bank.teachers.keys():
             return ()
-        with self._student.opened(), torch.profiler.record_function("p2pcodistill.origin"):
+        with self._student.opened(), phase("p2pcodistill.origin"):
             self.trained.look()
             names = self.owners.own(name for name in self.trained.names() if name not in self._buffers)
             state = floats_of(self._student)
@@ -176,6 +181,10 @@ class AveragingSteps:
         if self._trial is not None and not self._conclude(self._trial, step):
             return
         self._trial = None
+        with self._opened:
+            self._consider_each(step)
+
+    def _consider_each(self, step: int) -> None:
         versions = self._bank.versions
         for name in sorted(versions, key=self._tried_steps.__getitem__):
             version = versions[name]
@@ -185,6 +194,7 @@ class AveragingSteps:
             )
             if not is_due or self._trial is not None or name in self._limits.expired:
                 continue
+            self._opened.enter_context(self._student.opened())
             if not self._are_trained_tensors_known(name):
                 continue  # a later update may show which parameters are trained
             with torch.no_grad():
@@ -332,8 +342,7 @@ class AveragingSteps:
                 action = decide(
                     clock.progress(step),
                     has_same_start=is_like,
-                    has_first_start=float(fingerprint.double().sum())
-                    < float(self._link.start.tell("frame").double().sum()),
+                    has_first_start=not is_like and self._comes_first(fingerprint),
                     is_far_behind=is_far and lead > 0,
                     is_far_ahead=is_far and lead < 0,
                     may_have_diverged=is_suspect,
@@ -352,6 +361,10 @@ class AveragingSteps:
             if step - self._unlike.setdefault(name, step) >= self._patience_steps(name, step) or is_over:
                 why = f"it {_OTHER_START}, and neither site has taken over the other's{_ADVICE[_OTHER_START]}"
                 self._report_once(name, version, step, why)
+
+    def _comes_first(self, fingerprint: Tensor) -> bool:
+        """Whether this start precedes the student's in the fixed order of all starts."""
+        return float(fingerprint.double().sum()) < float(self._link.start.tell("frame").double().sum())
 
     def _why_not_adoptable(self, name: str) -> str:
         """Return why the student can never adopt this teacher's weights, or "" if it can."""
@@ -406,6 +419,7 @@ class AveragingSteps:
             if not self._validator.time.allows(purpose, times=1 + num_before):
                 return
             self._validated_steps[name] = step
+        self._opened.close()
         if self.is_auto and self.validation.is_available:
             self.recent = None
             move = proposal.move
