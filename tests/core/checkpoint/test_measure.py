@@ -24,9 +24,9 @@ def find_largest(tensor: torch.Tensor) -> float:
     return largest_of_each([tensor])[0]
 
 
-@pytest.fixture(autouse=True)
-def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staging, "HOST_PIECE_BYTES", 2048)
+@pytest.fixture(autouse=True, params=[2048, 1 << 20], ids=["in pieces", "at once"])
+def piece_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(staging, "HOST_PIECE_BYTES", request.param)
 
 
 @pytest.mark.parametrize("dtype", FLOATS)

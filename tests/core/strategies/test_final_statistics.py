@@ -1,7 +1,8 @@
-"""The final choice also tries each candidate with statistics of batch norm that are measured anew. A site without a
+"""The final choice also tries the best candidates with statistics of batch norm that are measured anew. A site without a
 validation takes such statistics if its own lag behind."""
 
 import copy
+import math
 
 import pytest
 import torch
@@ -58,6 +59,41 @@ def test_stale_statistics_are_replaced_if_that_validates_better(habit: str, is_f
     site.finish(lambda: (model.eval()(rows) - targets).square().mean().item())
     torch.testing.assert_close(norm.running_mean, rows.mean(0) if is_fresh else before, atol=0.1, rtol=0)
     assert norm.num_batches_tracked == 12 * (habit != "frozen")
+
+
+def test_only_the_mean_and_the_best_three_neighbours_get_new_statistics() -> None:
+    rows, board, names = 5 + torch.randn(128, 3), MemoryBoard(), "abcdef"
+    config = CodistillationConfig(
+        averaging_share="auto", weight=0.0, exchange_interval_steps=100, final_average_wait_s=1e-9
+    )
+    for slope, name in enumerate(names):
+        model = nn.Sequential(norm := nn.BatchNorm1d(3, momentum=0.001), last := nn.PReLU(init=1.0))
+        teachers = names.replace(name, "")
+        site = Codistiller(
+            model,
+            config,
+            exchange=board.exchange(name, teachers if name == "f" else ()),
+            teachers=[dict.fromkeys(teachers, 0.2)] if name == "f" else [{}],
+            outputs="numbers",
+        )
+        optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+        for _ in range(4):
+            outputs = model(rows)
+            (outputs.square().mean() + site.loss(outputs, rows, rows)).backward()
+            optimizer.step()
+            site.step()
+        last.weight.data.fill_(2.0**slope)
+        site.publish()
+    renewed = []
+
+    def evaluate() -> float:
+        slope, is_renewed = last.weight.item(), bool(norm.running_mean.min() > 4)
+        renewed.extend([slope] * is_renewed)
+        return math.nan if slope == 1 else abs(slope - 7) - 4 * (is_renewed and slope == 4)
+
+    site.finish(evaluate)
+    assert renewed[:5] == [32, 10.5, 8, 4, 2] and {*renewed[5:]} <= {4}
+    assert last.weight.item() == 4 and norm.running_mean.min() > 4
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,8 @@
 """Computes the statistics of a tensor that the encoder needs: its largest magnitude, its sum of squares, and its
 checksum.
 
-All are computed for each block, on a `CopyStream`. The host only adds up the blocks of each tensor. NumPy computes the
-checksums of a checkpoint that fits one piece of the host, since the number of calls is then all that counts.
+All are computed for each block, on a `CopyStream`. The host only adds up the blocks of each tensor. If all tensors fit one
+piece of the host, only the number of calls counts, so NumPy finds their magnitudes and checksums at once.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, first_indices, flat, host_bytes, num_blocks
+from p2pcodistill.core.checkpoint.stacks import without_autocast
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.errors import NonFiniteError
 
@@ -32,13 +33,26 @@ def largest_of_each(tensors: Iterable[Tensor], copy_stream: CopyStream | None = 
     reals = [torch.view_as_real(each) if each.is_complex() else each for each in tensors]
     found = [0.0] * len(reals)
     for indices, group, counts in _by_dtype(reals):
-        if group[0].is_floating_point():
+        if group[0].dtype in (torch.float16, torch.float32) and copy_stream.fits_one_piece(group):
+            largest_T = _largest_at_once(group)
+        elif group[0].is_floating_point():
             largest_B = copy_stream.table(sum(counts), dtype=_comparable(group[0].dtype))
             copy_stream.run(_largest_of_blocks, [group], [largest_B])
             largest_T = np.maximum.reduceat(largest_B.double().numpy(), first_indices(counts))
-            for index, largest in zip(indices, largest_T.tolist(), strict=True):
-                found[index] = largest
+        else:
+            continue
+        for index, largest in zip(indices, largest_T.tolist(), strict=True):
+            found[index] = largest
     return found
+
+
+def _largest_at_once(tensors: list[Tensor]) -> NDArray[np.floating]:
+    """It compares bits, as `_largest_of_blocks` does."""
+    with without_autocast():
+        joined = torch.cat(tensors).numpy(force=True)
+    words = joined.view(f"i{joined.itemsize}")
+    words &= np.iinfo(words.dtype).max
+    return np.maximum.reduceat(words, first_indices([*map(torch.numel, tensors)])).view(joined.dtype)
 
 
 def _comparable(dtype: torch.dtype) -> torch.dtype:

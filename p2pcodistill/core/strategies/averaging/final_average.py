@@ -4,7 +4,8 @@ weights.
 One such average often improves the model once more, since it cancels what each site has memorised. With "auto", each
 neighbour's last weights are candidates, too, even if they have another initialisation: a run may stop before the sites
 have agreed on one. So are the site's own weights from before an averaging step at the very end, which left no time to
-recover. Each candidate, the site's own weights included, is also tried with recomputed batch norm statistics.
+recover. The site's own weights, the average and the best few neighbours are also tried with recomputed batch norm
+statistics.
 
 Weights are changed in place, with a backup in the host memory of their owning rank.
 """
@@ -42,6 +43,17 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.core.words import named
 
 _LEFT_OUT = "was left out of the last mean, too"
+
+_NUM_RECALIBRATED = 3
+"""So many neighbours' weights are tried with recomputed statistics, which takes several passes over training batches."""
+
+
+def _shortlist(losses: Mapping[tuple[int, bool], float], *, has_mean: bool) -> list[int]:
+    """The candidates whose statistics are recomputed: the average, which is the first if it `has_mean`, and the neighbours
+    with the lowest `losses`."""
+    ranked = sorted(losses, key=lambda key: math.inf if math.isnan(losses[key]) else losses[key])
+    neighbours = dict.fromkeys(index for index, _ in ranked if index or not has_mean)
+    return [0] * has_mean + [*neighbours][:_NUM_RECALIBRATED]
 
 
 class FinalAverage:
@@ -173,12 +185,15 @@ class FinalAverage:
         losses, statistics = {}, {}
         for index, (teachers, has_own) in enumerate(candidates):
             self._load_mean(teachers, own if has_own else None)
-            losses[index, False], statistics[index, False] = self._try_recalibration(
-                evaluate, self._loss(evaluate)
-            )
+            losses[index, False] = self._loss(evaluate)
             if self._statistics:
                 self._load(own, self._statistics)
                 losses[index, True] = self._loss(evaluate)
+        for index in _shortlist(losses, has_mean=bool(alike)) if self._recalibration.buffers() else ():
+            teachers, has_own = candidates[index]
+            self._load_mean(teachers, own if has_own else None)
+            key = index, False
+            losses[key], statistics[key] = self._try_recalibration(evaluate, losses[key])
         best = min((key for key in losses if losses[key] < own_loss), key=losses.__getitem__, default=None)
         if best is None:
             self._load(own, self._names)
