@@ -8,7 +8,7 @@ teacher, the node sends `FrameOffered` with the newest checkpoint, as a chain of
 from __future__ import annotations
 
 import dataclasses
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from typing import Any, TypeAlias, get_args
 
 import msgpack
@@ -326,13 +326,15 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
     elif isinstance(message, FrameOffered | FragmentArrived):
         fields = (offer_fields(message.offer),)
     elif isinstance(message, Welcome):
-        fields = ([*map(offer_fields, message.offers)], [*map(astuple, message.known)], message.revoked)
-        fields += tuple(
-            each and astuple(each) for each in (message.finished, message.attempts, message.totals)
-        )
+        fields = ([*map(offer_fields, message.offers)], *_values_of(message)[1:])
     else:
-        fields = astuple(message)
-    return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
+        fields = _values_of(message)
+    return bytes(msgpack.packb([_TYPES.index(type(message)), *fields], default=_values_of))
+
+
+def _values_of(message: Any) -> tuple[Any, ...]:
+    """The fields of a dataclass. `astuple` would copy all that they hold, which takes longer than packing it."""
+    return tuple(getattr(message, field.name) for field in dataclasses.fields(message))
 
 
 def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> RankMessage | NodeMessage:
