@@ -9,7 +9,7 @@ from typing import Any
 from rich.filesize import decimal
 
 from p2pcodistill.core.telemetry.state.ending import cautions_of, has_declined_all, tell_endings
-from p2pcodistill.core.words import printable
+from p2pcodistill.core.words import named, printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.part import verdicts_of
@@ -98,13 +98,13 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
         if teacher in history.state.neighbours:  # other members are not meant to be connected
             yield f"could not connect to {whom}{teacher}: {relay} relayed its {what}."
     for origin, num_bytes in history.num_bytes_relayed.items():
-        yield f"fetched {decimal(num_bytes)} of {what} of {origin} only to relay them to others."
+        yield f"fetched {decimal(num_bytes)} of {what} of {named(origin)} only to relay them to others."
     for teacher, gated in history.last_gatings.items():
         count = history.num_gatings[teacher]
         how_often = f" {count} times, the last time" if count > 1 else ""
         yield f"gated its teacher {teacher} off{how_often} at step {gated.step}, as {printable(gated.why)}."
     for teacher, count in history.num_expiries.items():
-        yield f"did not learn from {count} version(s) of {teacher}: they exceeded a limit on staleness or age."
+        yield f"did not learn from {count} version(s) of {named(teacher)}: they exceeded a limit on staleness or age."
     refusals = history.state.refusals
     yield from (f"has not reached a peer; {absence}." for absence in refusals.open_absences)
     if counts := refusals.refused:
@@ -113,7 +113,10 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
         if about.num_quarantines:
             yield f"ignored {peer} for a while, {about.num_quarantines} time(s): it kept sending what was refused."
         if about.num_suspicions:
-            yield f"got no answer from {peer} for a while, {about.num_suspicions} time(s), although they were connected."
+            yield (
+                f"got no answer from {named(peer)} for a while, {about.num_suspicions} time(s), "
+                "although they were connected."
+            )
 
 
 def step_in_words(step: int, num_steps: int) -> str:

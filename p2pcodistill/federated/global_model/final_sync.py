@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.contribution import ContributionMetadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
@@ -181,15 +182,15 @@ class FinalSync:
             lost.setdefault(member.roster.site, rivals)
         for name, witnesses in sorted(lost.items()):
             if name in vetting.refused and vetting.refused[name] != REPLACED:
-                return f"the contribution of {name} is refused: {vetting.refused[name]}"
+                return f"the contribution of {named(name)} is refused: {vetting.refused[name]}"
             advice = (
                 f"roll back to a checkpoint of {witnesses[0]} with `p2pcodistill continue FILE --from DIGEST`"
             )
             if name != member.roster.site:
                 advice += f", or revoke {name}, so that the others train again"
             return (
-                f"{', '.join(witnesses)} trained on a contribution of {name} that this site does not have. Run the same "
-                f"command again while the other members' nodes run. If that does not help, {advice}"
+                f"{', '.join(map(named, witnesses))} trained on a contribution of {named(name)} that this site does not "
+                f"have. Run the same command again while the other members' nodes run. If that does not help, {advice}"
             )
         if names := member.unsettled:
             return (
@@ -198,9 +199,7 @@ class FinalSync:
                 "members mend the sum by training on: see `p2pcodistill continue --help`"
             )
         if names := vetting.oversized():
-            return (
-                f"the contribution of {names[0]} is too large to be training: check that site, or revoke it"
-            )
+            return f"the contribution of {named(names[0])} is too large to be training: check that site, or revoke it"
         history, origin = member.own.metadata.history, member.origin
         most_steps = max(metadata.step for metadata in vetting.metadata_of.values())
         is_retrained = history.without or (history.rollback and member.roster.withdrawals)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.core.runfolder import CONFIG_FILE
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS, RollbackConfig
 
@@ -68,8 +69,8 @@ def require_start(plan: SitePlan, config: NodeConfig) -> None:
     giver = table.initial_weights_from
     if giver == config.name and not table.shares_initial_weights:
         raise ConfigError(
-            f"all members are to get the initial weights of {giver}: to allow that, set shares_initial_weights = true "
-            "under [global_model] in this site's own file"
+            f"all members are to get the initial weights of {named(giver)}: to allow that, set shares_initial_weights = "
+            "true under [global_model] in this site's own file"
         )
     if giver not in (None, *plan.training_members) and not config.may_gain_members:
         raise ConfigError(

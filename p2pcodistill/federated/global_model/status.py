@@ -216,7 +216,9 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
     if end is None:
         advice = "call codistiller.finish() after the last step, and save the model after that"
         return [(f"it has not taken the global model: {advice}", True)]
-    found = [(f"it refused the contribution of {name}: {why}", True) for name, why in end.refused.items()]
+    found = [
+        (f"it refused the contribution of {named(name)}: {why}", True) for name, why in end.refused.items()
+    ]
     if end.unfinished:
         parts = [
             f"{named(name)} after step {end.steps[name]}"
@@ -263,7 +265,7 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
                 dropped += ", and has not recovered; lower the learning rate, or check this site's data"
             found.append((dropped, not end.has_recovered))
         elif name in end.left_out:
-            found.append((f"the training of {name} has diverged, and is left out: {event.why}", False))
+            found.append((f"the training of {named(name)} has diverged, and is left out: {event.why}", False))
     if state.setback is not None and (told := event_in_words(state.setback, site)):
         found.append((f"it {told}", False))
     if end.differing:

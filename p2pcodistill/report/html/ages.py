@@ -10,6 +10,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
+from p2pcodistill.core.words import named
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.figures import (
@@ -90,7 +91,7 @@ def fitted_weights(arms: Sequence[ArmResult]) -> Figure | None:
                     end = max(history.num_steps, steps[-1])
                     axes.step([*steps, end], [*weights, weights[-1]], where="post", color=colour, label=name)
             axes.axhline(1, color=FAINT_INK, linewidth=0.8, linestyle=":")
-            axes.set(title=f"the teachers of {student}", ylabel="weight")
+            axes.set(title=f"the teachers of {named(student)}", ylabel="weight")
             axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
         panels[-1].set(xlabel="step of the student", xlim=(0, None), ylim=(-0.05, None))
         return figure
@@ -106,7 +107,9 @@ def _draw_ages(axes: Axes, history: SiteHistory, colours: dict[str, str]) -> lis
         stale = [
             (step, by_teacher[teacher]) for step, by_teacher in history.staleness if teacher in by_teacher
         ]
-        axes.plot(*zip(*_thinned(lag), strict=True), color=colour, linewidth=1.2, label=f"lag of {teacher}")
+        axes.plot(
+            *zip(*_thinned(lag), strict=True), color=colour, linewidth=1.2, label=f"lag of {named(teacher)}"
+        )
         steps, heights = zip(*_thinned(stale), strict=True)
         axes.fill_between(steps, heights, step="post", color=colour, alpha=alpha, linewidth=0)
         axes.step(
@@ -116,7 +119,7 @@ def _draw_ages(axes: Axes, history: SiteHistory, colours: dict[str, str]) -> lis
             color=colour,
             alpha=alpha,
             linewidth=0.5,
-            label=f"staleness of {teacher}",
+            label=f"staleness of {named(teacher)}",
         )
     return teachers
 

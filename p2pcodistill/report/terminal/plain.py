@@ -336,11 +336,13 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case PeerConnected(peer, str(relay)):
             return f"is connected with {peer} through {relay}, encrypted from end to end"
         case ContributionSought():
-            return f"has lost what it has contributed: fetches that from {event.peer}, and goes on from there"
+            return f"has lost what it has contributed: fetches that from {named(event.peer)}, and goes on from there"
         case RelayStarted():
-            return f"relays {published_in_words(progress)}s of {event.origin} to {event.student}"
+            return (
+                f"relays {published_in_words(progress)}s of {named(event.origin)} to {named(event.student)}"
+            )
         case RelayStopped():
-            return f"no longer relays {published_in_words(progress)}s of {event.origin}"
+            return f"no longer relays {published_in_words(progress)}s of {named(event.origin)}"
         case _ if event.name not in EVENTS.by_name:
             return next(
                 filter(None, (part.news(event, progress) for part in parts_of(progress.features))), None

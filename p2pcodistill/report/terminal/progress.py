@@ -172,7 +172,7 @@ def _parts_of(progress: SiteState, now_s: float | None) -> Iterator[tuple[_Need,
     elif progress.step:
         yield _Need.ALWAYS, f"step {progress.step}"
     if progress.sums and (lacking := progress.sums.rows_lacking) and progress.sums.lacking_in_words:
-        names = " and ".join([*lacking.members, *lacking.retired])
+        names = " and ".join(map(named, [*lacking.members, *lacking.retired]))
         yield _Need.ALWAYS, printable(f"without the rows of {names}")
     if progress.budget is not None:
         yield _Need.TROUBLE, progress.budget.in_words

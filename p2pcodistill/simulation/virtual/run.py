@@ -16,6 +16,7 @@ from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.topology.flooded import flooded_neighbours
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.transport.shaper import UploadCaps
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.faults import FaultSchedule, Partitions, joiners
 from p2pcodistill.simulation.hostile import HostileSite
@@ -191,7 +192,8 @@ class VirtualRun:
     def _require_all_faults(self) -> None:
         if pending := self._schedule.pending:
             raise GroupError(
-                f"the fault {pending[0].kind!r} of {', '.join(pending[0].sites)} never happened: choose an earlier moment"
+                f"the fault {pending[0].kind!r} of {', '.join(map(named, pending[0].sites))} never "
+                "happened: choose an earlier moment"
             )
 
     def _look_for_faults(self) -> None:

@@ -26,6 +26,7 @@ from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import AdmissionAwaited, PeerDisconnected, StartServed
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import ChecksumError, MalformedError, RefusedError
 from p2pcodistill.federated.global_model.checkpoints.download import CheckpointDownload
 from p2pcodistill.federated.global_model.checkpoints.store import (
@@ -96,7 +97,7 @@ class StartService(Service[NodeConfig, SiteState]):
         if not self._is_missing:
             return None
         if self._start is None:
-            return f"waits for the initial weights of {self._config.initial_weights_from}"
+            return f"waits for the initial weights of {named(self._config.initial_weights_from)}"
         return (
             f"waits for a neighbour that serves the checkpoint {self._start}. Ask a member that has it to run its node "
             f"with global_model.serves_checkpoints = true, or copy the folder of that name into {self._store.folder}, "

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.log import FETCHED, LogCoverage
 from p2pcodistill.core.group.receiving import NotDeliveredError
+from p2pcodistill.core.words import named
 from p2pcodistill.errors import GroupError, RefusedError
 from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
 from p2pcodistill.federated.global_model.forks import seen_version_number
@@ -144,7 +145,10 @@ class LogCatchUp:
     def _warn_of_former_members(self) -> None:
         member = self._member
         for name in sorted(member.deferred.keys() & self._logs.keys() - {*member.trusted}):
-            warning = f"this site goes on without the last steps of {name}, which has left: no member has trained on them"
+            warning = (
+                f"this site goes on without the last steps of {named(name)}, which has left: no member has "
+                "trained on them"
+            )
             member.warn(warning)
 
     @property
