@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.finalization import FinalModelHandler
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.part import ModelPart
@@ -45,6 +46,7 @@ class Codistiller(CoreCodistiller):
         config: CodistillationConfig,
         *,
         collaboration: GlobalModel | None = None,
+        baseline: Collaboration | None = None,
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
         testing: Testing | None = None,
@@ -57,6 +59,7 @@ class Codistiller(CoreCodistiller):
             model: The student, or the part of it that travels.
             config: When and how it learns from its teachers.
             collaboration: The global model; None for a site that learns from teachers.
+            baseline: The training mode of a simulated baseline such as FedAvg, in place of the site's own.
             own_model_share: That key of `[global_model]`.
             sums: What masked sums need; None without the table `[sums]`.
             testing: What is done with the kept model; None without `test` and `cross_site`.
@@ -66,7 +69,7 @@ class Codistiller(CoreCodistiller):
         self._testing, self._result_spec = testing, result
         self._global, self._sum_setup = collaboration, sums
         self._sums: Sums | None = None
-        super().__init__(model, config, collaboration=collaboration, **options)
+        super().__init__(model, config, collaboration=baseline or collaboration, **options)
         self._has_global_weights = False
         self._resumed_step = 0
         self.own_model_share = own_model_share

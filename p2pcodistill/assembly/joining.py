@@ -23,6 +23,7 @@ from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.devices import on_gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import joining as core
+from p2pcodistill.core.group import virtual_time
 from p2pcodistill.core.group.arguments import common_function
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import GroupExchange
@@ -267,6 +268,9 @@ class Script(core.Extension):
             from p2pcodistill.assembly.simulated import SimulatedCodistiller  # late: no real run needs it
 
             options["members"] = (*simulation.members, *options.get("members", ()))
+            if isinstance(spec, GroupSpec) and (virtual := virtual_time.of(spec)) is not None:
+                weight = None if self.weight is None or self.weight is WEIGHT_FOLLOWS else float(self.weight)
+                options["baseline"] = virtual.training_mode(options["progress"], weight)
             return SimulatedCodistiller(simulation, part, config, **options)
         return Codistiller(part, config, **options)
 

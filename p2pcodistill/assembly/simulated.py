@@ -78,7 +78,8 @@ class SimulatedCodistiller(Codistiller):
             self._note_weights()
 
     def _note_weights(self) -> None:
-        if not self.has_global_model:  # a script may have loaded weights since it joined
+        # A script may have loaded weights since it joined, unless its mode replaces them by a common start.
+        if not self._collaboration.writes_weights:
             self._first_weights = self._fingerprint_weights()
 
     def loss(

@@ -16,16 +16,23 @@ from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 from p2pcodistill.core.topology.numbering import are_numbered
 from p2pcodistill.core.topology.saving import save_topology
 from p2pcodistill.core.topology.statistics import hub_of
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, UserError
 from p2pcodistill.simulation.jobs import seeded_training
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.site_file import read_site_settings
 
 GRAPH_STEM = "recommended-graph"
 MAX_SAVED_GRAPHS = 16
 """A named schedule with more graphs is only given by its name and the order of the members."""
 MAX_LISTED_MEMBERS = 16
 """A longer list would fill the last screen."""
+_NEAREST_MODES = {
+    "fedavg": "a global model",
+    "diloco": "a global model with the outer optimizer nesterov",
+    "synchronous": "a global model with a short exchange interval",
+    "gossip-averaging": "averaging, which gives each site a personalised model",
+}
 
 
 class Deployment:
@@ -84,12 +91,8 @@ class Deployment:
         """The `graph_lines`, and the flags that run the arm."""
         scenario, arm = self._scenario, self._arm
         if arm.kind != "codistilled":
-            return [
-                *self.graph_lines(),
-                f"Real nodes cannot run {arm.name}: its kind {arm.kind} is only a baseline.",
-            ]
-        flags, tables = way_of(scenario, arm)
-        flags += self.graph_flags
+            return [*self.graph_lines(), only_simulated_line(arm)]
+        flags, tables = node_settings(scenario, arm, self.graph_flags)
         for table, keys in tables.items():
             flags += [word for key, value in keys.items() for word in _assignment(f"{table}.{key}", value)]
         own = "script"
@@ -105,6 +108,61 @@ class Deployment:
             f"To run {arm.name} at real sites, give each node its name, its peers and its {own}, and:",
             f"  {shlex.join(['p2pcodistill', 'node', *flags])}",
         ]
+
+
+def only_simulated_line(arm: ArmConfig) -> str:
+    """What to say of an arm whose kind nodes cannot run, in place of flags."""
+    nearest = (
+        f" The nearest training mode is {_NEAREST_MODES[arm.kind]}." if arm.kind in _NEAREST_MODES else ""
+    )
+    return f"Real nodes cannot run {arm.name}: its kind {arm.kind} only exists in simulations.{nearest}"
+
+
+def node_settings(
+    scenario: ScenarioConfig, arm: ArmConfig, graph_flags: Sequence[str]
+) -> tuple[list[str], dict[str, dict[str, Any]]]:
+    """`way_of` with the `graph_flags`. If the simulation was given a site's file, and that suits the arm, the words start
+    with the file, and leave out what it says."""
+    flags, tables = way_of(scenario, arm)
+    run, file = scenario.of_arm(arm), scenario.report.site_file
+    try:
+        said = file and read_site_settings(file, {"script": str(run.group.program)}, ()).table
+    except UserError:  # the file is gone, or has been spoilt since
+        said = None
+    if file is None or not said:
+        return [*flags, *graph_flags], tables
+    has_global_model, shares = "global_model" in said, said.get("codistillation", {}).get("averaging_share")
+    if (has_global_model and run.global_model is None) or (shares and not run.codistillation.averaging_share):
+        return [*flags, *graph_flags], tables  # no flag undoes that mode
+    optimizer = said.get("global_model", {}).get("outer_optimizer")
+    wait_s = said.get("global_model" if run.global_model else "codistillation", {}).get("wait_s")
+    implied = [
+        *[["--average"]] * (shares == "auto"),
+        *[["--global-model"]] * has_global_model,
+        *[["--cross-site"]] * bool(said.get("cross_site")),
+        *[["--set", "sums={}"]] * ("sums" in said),
+        *([["--outer-optimizer", optimizer]] if optimizer else []),
+        *([["--wait", f"{wait_s:g}"]] if wait_s else []),
+    ]
+    if [site["name"] for site in said.get("sites", ())] == [*run.sites_of(arm)]:
+        implied.append([*_assignment("members", run.sites_of(arm))])
+        with contextlib.suppress(UserError):
+            if (
+                build_topology(said.get("topology", DEFAULT_TOPOLOGY), run.sites_of(arm)).digest
+                == run.graph_of(arm).digest
+            ):
+                graph_flags = ()
+    if "topology" in said and run.topology == DEFAULT_TOPOLOGY != said["topology"]:
+        graph_flags = ["--topology", DEFAULT_TOPOLOGY, *graph_flags]
+    if said.get("topology") == run.topology:
+        implied.append(["--topology", run.topology])
+    words = [*flags, *graph_flags]
+    for each in implied:
+        if at := [index for index in range(len(words)) if words[index : index + len(each)] == each]:
+            del words[at[0] : at[0] + len(each)]
+    for name, keys in tables.items():
+        tables[name] = {key: value for key, value in keys.items() if said.get(name, {}).get(key) != value}
+    return [str(file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file), *words], tables
 
 
 def remove_saved_graph(folder: Path) -> None:

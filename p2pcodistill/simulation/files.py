@@ -292,6 +292,10 @@ def _node_config(
     dialled: Dialled | None,
 ) -> NodeConfig:
     scenario = scenario.of_site(job.arm, site.name)
+    if is_lockstep := scenario.is_lockstep(
+        job.arm
+    ):  # the simulator does the exchange, so the site has no peers
+        members = [member for member in members if member.name == site.name]
     settings = {listed.name: listed for listed in scenario.sites}
     cap_mbit = scenario.upload_caps_mbit()
     own = settings.get(site.name) or SiteConfig(name=site.name)  # arms with one site for all use another name
@@ -323,7 +327,9 @@ def _node_config(
             "training": _training_of(site, job, scenario),
         }
     learning: dict[str, Any] = {"start": _start_of(site, scenario)}
-    if scenario.global_model is not None and scenario.codistillation.averaging_share != "auto":
+    if is_lockstep or (
+        scenario.global_model is not None and scenario.codistillation.averaging_share != "auto"
+    ):
         learning["averaging_share"] = 0.0  # the task's or the scenario's is for other arms
     return NodeConfig(
         name=site.name,

@@ -120,7 +120,11 @@ class FinishedJobs:
     def leave_out(self, name: str) -> None:
         """Take this arm out of the folder's scenario. The jobs of the others stay finished."""
         arms = tuple(arm for arm in self._scenario.arms if arm.name != name)
-        rewrite_scenario(self._scenario.model_copy(update={"arms": arms}), self._folder)
+        self.replace_scenario(self._scenario.model_copy(update={"arms": arms}))
+
+    def replace_scenario(self, scenario: ScenarioConfig) -> None:
+        """Write a `scenario` that only has more or fewer arms. The jobs of the others stay finished."""
+        rewrite_scenario(scenario, self._folder)
         self._record["scenario"] = _digest(self._folder)
         self._write()
 

@@ -84,7 +84,7 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
         for arm in scenario.arms:
             sites = {name: ArmSiteRun(name, scenario.shards_of(arm, name)) for name in scenario.sites_of(arm)}
             components = scenario.components_of(arm)
-            match arm.of_kind.sites:
+            match "together" if scenario.is_lockstep(arm) else arm.of_kind.sites:
                 case "together":
                     parts = [tuple(sites[name] for name in names) for names in components]
                 case "apart":
@@ -113,6 +113,8 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
         return 1.0
     names = scenario.components_of(arm)[0]
     num_steps = max(1, scenario.of_arm(arm).training.num_steps)  # a run without steps takes time, too
+    if scenario.is_lockstep(arm):  # each site has a process
+        return float(num_steps)
     match arm.kind:
         case "codistilled" | "global-model":
             topology = scenario.graph_of(arm)

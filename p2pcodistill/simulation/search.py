@@ -39,7 +39,7 @@ def search_scenario(scenario: ScenarioConfig) -> ScenarioConfig:
     if search.on_other_half:
         update["task"] = scenario.task.with_other_half()
     for key in ("links", "faults"):
-        if all(key not in arm.of_kind.keys for arm in arms):
+        if all(key not in scenario.keys_of(arm) for arm in arms):
             update[key] = ()
     return scenario.model_copy(update=update)
 

@@ -257,7 +257,7 @@ def test_an_all_reduce_only_uses_the_links_that_there_are(run: Run) -> None:
     done = run({"kind": "fedavg", "training": {"num_steps": 1}}, topology="star", links=links)
     arm = ArmRun(done.job("fedavg"), done.scenario, done.folder, {}, VirtualLogs())
     # From b to c, a megabyte goes through a: two seconds, four times.
-    assert arm.all_reduce_s(3_000_000) == pytest.approx(8.0)
+    assert arm.network.all_reduce_s(arm.sites, 3_000_000) == pytest.approx(8.0)
 
 
 def test_members_of_an_ensemble_have_the_weights_that_a_user_would_keep(run: Run) -> None:

@@ -15,6 +15,8 @@ from p2pcodistill.errors import NeedsRealNodesError
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+    from p2pcodistill.core.codistill.collaboration import Collaboration
+    from p2pcodistill.core.codistill.progress import TrainingProgress
     from p2pcodistill.core.group.exchange import GroupExchange
     from p2pcodistill.core.group.job.attach import Attachment
 
@@ -33,6 +35,9 @@ class VirtualTime(Protocol):
 
     def connect(self, node: Any, /, **options: Any) -> GroupExchange:
         """The exchange with the simulated node. The arguments are those of `GroupExchange`."""
+
+    def training_mode(self, progress: TrainingProgress, weight: float | None) -> Collaboration | None:
+        """The mode of a baseline that only exists in simulations, if the arm is one. `weight` is that of `join`."""
 
     def begin(self, codistiller: CoreCodistiller) -> None:
         """`join` is about to return this `codistiller`."""

@@ -41,6 +41,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
     phases: list[Sequence[Edge]] = []
     links: dict[tuple[str, str], LinkAttributes] = {}
     notes: list[str] = []
+    diagonals: list[dict[str, float] | None] = []
     parts = _parts(spec)
     files = {
         part: read_graph_file(graph_path(part, base_folder), members) for part in filter(is_graph_file, parts)
@@ -58,6 +59,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
                     )
             phases.append(file.edges)
             notes += file.notes
+            diagonals.append(file.diagonal)
             continue
         named = [
             [(members[a], members[b], 1.0) for a, b in pairs] for pairs in named_phases(part, len(members))
@@ -65,8 +67,11 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
         if len(parts) > 1 and len(named) > 1:
             raise TopologyError(f"{spec}: {part!r} is itself a schedule: only list fixed graphs")
         phases += named
+        diagonals.append(None)
     source = str(graph_path(spec, base_folder)) if is_graph_file(spec) and len(parts) == 1 else spec
-    return Topology(members, *phases, source=source, links=links, notes=[*dict.fromkeys(notes)])
+    return Topology(
+        members, *phases, source=source, links=links, notes=[*dict.fromkeys(notes)], diagonals=diagonals
+    )
 
 
 def default_members(

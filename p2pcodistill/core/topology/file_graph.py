@@ -35,6 +35,8 @@ class FileGraph:
     links: dict[tuple[str, str], LinkAttributes]
     notes: tuple[str, ...] = ()
     """One line that names the source and says what was merged, left out or renamed; none if nothing was. For `Topology`."""
+    diagonal: dict[str, float] | None = None
+    """If the file is a mixing matrix: each site's weight for itself, unless that is 0. The `edges` have the other entries."""
 
 
 def from_networkx(
@@ -57,7 +59,13 @@ def from_listed(graph: ListedGraph, members: Collection[str], *, source: str) ->
         raise TopologyError(f"{source}: {error}") from None
     clauses = "; ".join(filter(None, [*graph.notes, *merged, renamed]))
     edges = tuple((teacher, student, weight) for (teacher, student), weight in weights.items())
-    return FileGraph(tuple(names), edges, links, (whole(f"{source}: {clauses}"),) if clauses else ())
+    diagonal = None
+    if graph.is_mixing_matrix:
+        name_of = dict(zip(graph.nodes, names, strict=True))
+        diagonal = {name_of[a]: attributes["weight"] for a, b, attributes in graph.links if a == b}
+    return FileGraph(
+        tuple(names), edges, links, (whole(f"{source}: {clauses}"),) if clauses else (), diagonal
+    )
 
 
 def _merged(

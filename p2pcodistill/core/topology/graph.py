@@ -44,7 +44,8 @@ class Topology:
     `members` are the sites in the order that all nodes agree on. Each of `phases` has the edges of one exchange, with
     positive weights, which the student normalises over the teachers that it has. `source` names the topology in messages.
     `links` has the attributes of links by (teacher, student), as far as a file gives them; they are not part of the digest.
-    Neither are `notes`, the lines that say what was merged or renamed when its files were read.
+    Neither are `notes`, the lines that say what was merged or renamed when its files were read, nor the `diagonals`
+    (see `diagonal_at`), which are used in turn.
 
     Raises TopologyError, also if the edges of all phases together do not connect all members.
     """
@@ -56,11 +57,12 @@ class Topology:
         source: str,
         links: Mapping[tuple[str, str], LinkAttributes] | None = None,
         notes: Iterable[str] = (),
+        diagonals: Sequence[Mapping[str, float] | None] = (None,),
     ) -> None:
         self.members = tuple(members)
         self.source = source
         self.links = dict(links or {})
-        self._notes = tuple(dict.fromkeys(notes))
+        self._notes, self._diagonals = tuple(dict.fromkeys(notes)), diagonals
         self._rank = {member: rank for rank, member in enumerate(self.members)}
         if len(self._rank) != len(self.members):
             twice = next(m for m in self.members if self.members.count(m) > 1)
@@ -101,6 +103,11 @@ class Topology:
     def teachers_at(self, member: str, exchange_index: int) -> Mapping[str, float]:
         """{teacher: weight}, in member order, for `member` at its exchange `exchange_index`, counted from 0."""
         return self._phases[exchange_index % self.period][self._rank[member]]
+
+    def diagonal_at(self, exchange_index: int) -> Mapping[str, float] | None:
+        """The members' weights for themselves, if the graph of this exchange was read from a mixing matrix; otherwise None.
+        Only the simulated baseline D-PSGD uses them."""
+        return self._diagonals[exchange_index % len(self._diagonals)]
 
     def schedule_of(self, member: str) -> tuple[Mapping[str, float], ...]:
         """`teachers_at` for each exchange of one period."""

@@ -36,6 +36,8 @@ class ListedGraph:
     """Whether ids only serve to refer to nodes, as in GML."""
     lists_nodes: bool = True
     """False if nodes only appear as the ends of links, where a misspelt name makes another node."""
+    is_mixing_matrix: bool = False
+    """Whether the weights of the links, with those of the self-loops, are the entries of a mixing matrix."""
 
     @classmethod
     def of(cls, graph: networkx.Graph[Any]) -> ListedGraph:

@@ -277,7 +277,7 @@ def _graph(names: Sequence[Any], entries: list[_Entry]) -> ListedGraph:
         (names[b], names[a], attributes[value]) if is_mixing else (names[a], names[b], attributes[value])
         for (a, b), value in weights.items()
     ]
-    return ListedGraph({name: {} for name in names}, links, notes=tuple(notes))
+    return ListedGraph({name: {} for name in names}, links, notes=tuple(notes), is_mixing_matrix=is_mixing)
 
 
 def _is_stochastic(size: int, weights: dict[tuple[int, int], float]) -> bool:

@@ -56,5 +56,6 @@ def on_members(
         nodes=tuple(members),
         edges=tuple((names[teacher], names[student], weight) for teacher, student, weight in graph.edges),
         links={(names[teacher], names[student]): link for (teacher, student), link in graph.links.items()},
+        diagonal=graph.diagonal and {names[node]: weight for node, weight in graph.diagonal.items()},
         notes=("; ".join([*graph.notes, clause]) if graph.notes else f"{source}: {clause}",),
     )

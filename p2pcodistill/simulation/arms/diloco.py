@@ -22,14 +22,13 @@ import torch
 from torch import nn
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.arms.learner import ArmLearner, wait_for_each_other
+from p2pcodistill.simulation.arms.learner import ArmLearner
+from p2pcodistill.simulation.arms.mixing import mean
 from p2pcodistill.simulation.arms.replica import RemoteReplica
 from p2pcodistill.simulation.arms.rounds import start_learners, train_in_rounds
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import (
-    count_all_reduce,
     gradients_of,
-    mean,
     num_bytes,
     num_parameter_tensors,
     put,
@@ -73,19 +72,13 @@ def run(arm: ArmRun) -> None:
         for gradient, weights, target in zip(gradients, own, common[:num_parameters], strict=True):
             gradient.add_(weights - target, alpha=arm.config.proximal_weight or 0.0)
 
-    def all_reduce(size: int) -> None:
-        wait_for_each_other(learners)
-        count_all_reduce(learners, size)
-        duration_s = arm.all_reduce_s(size)
-        for learner in learners:
-            learner.now_s += duration_s
-
     needs_common_start = arm.config.precision not in (None, "float32") or (rate, momentum) != (1.0, 0.0)
     if needs_common_start and not start_alike(models):
-        all_reduce(num_bytes(common, "float32"))
+        arm.network.all_reduce(learners, num_bytes(common, "float32"))
 
     def step_outside(_index: int) -> None:
-        all_reduce(max(replica.follow(weights) for replica, weights in zip(replicas, models, strict=True)))
+        size = max(replica.follow(weights) for replica, weights in zip(replicas, models, strict=True))
+        arm.network.all_reduce(learners, size)
         averaged = mean([replica.weights for replica in replicas], sizes)
         is_last = learners[0].num_steps == arm.training.num_steps
         num_outer = 0 if is_last else num_parameters

@@ -12,7 +12,7 @@ from __future__ import annotations
 import torch
 
 from p2pcodistill.core.topology.graph import Topology
-from p2pcodistill.core.topology.statistics import mixing_matrix
+from p2pcodistill.simulation.arms.mixing import mixing_rows
 from p2pcodistill.simulation.arms.replica import RemoteReplica
 from p2pcodistill.simulation.arms.rounds import start_learners, train_in_rounds
 from p2pcodistill.simulation.arms.run import ArmRun
@@ -31,15 +31,7 @@ def run(arm: ArmRun) -> None:
     }
 
     def send(sizes: dict[str, int], tables: dict[str, dict[str, float]]) -> None:
-        ready_s = {name: learner.now_s for name, learner in learners.items()}
-        for name, size in sizes.items():
-            for student in arm.topology.students_of(name):
-                if replicas[name].is_chain or name in tables[student]:
-                    learners[name].send(size, learners[student])
-                if name in tables[student]:  # only these wait for each other
-                    arrival_s = ready_s[name] + arm.transfer_s(name, student, size)
-                    for end in (learners[name], learners[student]):
-                        end.now_s = max(end.now_s, arrival_s)
+        arm.network.gossip(learners, sizes, tables, lambda sender: replicas[sender].is_chain)
 
     if arm.config.precision not in (None, "float32") and not start_alike(list(models.values())):
         send(
@@ -61,12 +53,7 @@ def run(arm: ArmRun) -> None:
 
 def mixing_weights(topology: Topology, index: int) -> dict[str, dict[str, float]]:
     """For each site, {teacher: weight} in its average at exchange `index`. It keeps the rest, up to 1."""
-    weights = mixing_matrix(topology, index)
     return {
-        member: {
-            teacher: float(weight)
-            for teacher, weight in zip(topology.members, row, strict=True)
-            if weight and teacher != member
-        }
-        for member, row in zip(topology.members, weights, strict=True)
+        member: {teacher: weight for teacher, weight in row.items() if teacher != member}
+        for member, row in mixing_rows(topology, index).items()
     }

@@ -1,7 +1,8 @@
 """The kinds of arms: how their sites run, which keys they have, and which module runs them.
 
 A kind with its own module is simulated in one process, in virtual time. `arms.run` imports the module late, because it needs
-torch. The other kinds run as nodes, or in virtual time as `simulation.copies`.
+torch. The other kinds run as nodes, or in virtual time as `simulation.copies`. With a script, the kinds of
+`LOCKSTEP_KEYS` run in `simulation.virtual.lockstep` instead, and have other keys.
 """
 
 from __future__ import annotations
@@ -31,6 +32,14 @@ class ArmKind:
 
 OF_GROUPS = frozenset({"num_workers", "gradient_staleness_steps"})
 """Keys for the workers of each site, in arms without a module. They need virtual time."""
+
+LOCKSTEP_KEYS = {
+    "fedavg": frozenset({"interval_steps", "links", "faults"}),
+    "gossip-averaging": frozenset({"interval_steps", "topology", "links", "faults"}),
+    "synchronous": frozenset({"links", "faults"}),
+}
+"""The baselines that a script can run, each with its `ArmKind.keys`."""
+LOCKSTEP_FAULTS = ("kill", "leave", "slow-down")
 
 KINDS = {
     "codistilled": ArmKind(

@@ -7,7 +7,6 @@ Several learners share one process, and each has its own random states, time and
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
@@ -23,6 +22,7 @@ from p2pcodistill.core.codistill.exchange import ExchangeInbox
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
+from p2pcodistill.simulation.arms.network import Participant, total_traffic
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.loop import Training
@@ -35,7 +35,7 @@ Tell = Callable[[float, Event], None]
 _STEPS = ("step", "start_step", "num_steps")
 
 
-class ArmLearner:
+class ArmLearner(Participant):
     """Trains `spec` under the name of a site or worker, and passes its events to `tell`.
 
     If a step's gradient is the mean over the batches of `num_workers` workers, the arm has to combine them. `share` (k, n)
@@ -55,8 +55,7 @@ class ArmLearner:
         teachers: Sequence[str] = (),
         now_s: float = 0.0,
     ) -> None:
-        self.name = name
-        self.now_s = now_s
+        super().__init__(name, now_s)
         self.metrics: dict[str, float] = {}
         """Metrics that the arm adds to each evaluation."""
         self.traffic_of: Sequence[ArmLearner] = (self,)
@@ -64,7 +63,6 @@ class ArmLearner:
         self.checkpoints: dict[str, Reference] = {}
         """What its teachers' frames have decoded to."""
         self._tell, self._step_times, self._spec, self._teachers = tell, step_times, spec, teachers
-        self._sent, self._received = Counter[str](), Counter[str]()
         self._told: TrafficMeasured | None = None
         self._codistiller: Codistiller
         self._device = choose_device(spec.group, num_local_ranks=1, local_rank=0)
@@ -107,7 +105,7 @@ class ArmLearner:
     def report(self, event: Event) -> None:
         """Report an event; before an evaluation and at the end, also the traffic so far."""
         if isinstance(event, Evaluated | TrainingEnded):
-            traffic = self._traffic()
+            traffic = total_traffic(self.traffic_of)
             if traffic is not None and traffic != self._told:
                 self._told = traffic
                 self._tell(self.now_s, traffic)
@@ -116,21 +114,6 @@ class ArmLearner:
         elif isinstance(event, StepMeasured | TrainingEnded):
             event = dataclasses.replace(event, exchange_s=0.0)  # measured in real time
         self._tell(self.now_s, event)
-
-    def send(self, num_bytes: int, to: ArmLearner) -> None:
-        """Count `num_bytes` as sent to another learner. The arm adds the time that it takes."""
-        self._sent[to.name] += num_bytes
-        to._received[self.name] += num_bytes
-
-    def _traffic(self) -> TrafficMeasured | None:
-        """The traffic so far; None if there was none."""
-        sent, received = Counter[str](), Counter[str]()
-        for learner in self.traffic_of:
-            sent.update(learner._sent)
-            received.update(learner._received)
-        if not sent and not received:
-            return None
-        return TrafficMeasured(sent.total(), received.total(), dict(sent), dict(received))
 
     def _join(self, model: nn.Module, **options: Any) -> Codistiller:
         self._codistiller = make_codistiller(
@@ -169,13 +152,6 @@ class _GivenCheckpoints:
         pass
 
     publish = forget = close = _do_nothing
-
-
-def wait_for_each_other(learners: Sequence[ArmLearner]) -> None:
-    """Advance all learners to the time of the latest one."""
-    latest_s = max(learner.now_s for learner in learners)
-    for learner in learners:
-        learner.now_s = latest_s
 
 
 def count_steps(event: Event, change: Callable[[int], int]) -> Event:

@@ -7,26 +7,21 @@ counts the bytes that this would take. It leaves event logs and final models in 
 from __future__ import annotations
 
 import importlib
-import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
-
-import networkx as nx
 
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
-from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.arms.learner import ArmLearner, Tell
+from p2pcodistill.simulation.arms.network import Network
 from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job, seeded_training
-from p2pcodistill.simulation.link_shape import LinkShape
-from p2pcodistill.simulation.processes.links import connected_pairs, shapes_by_ends
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.specs import spec_of_node
@@ -49,7 +44,6 @@ class ArmRun:
         self.sites = scenario.sites_of(job.arm)
         self.training: TrainingConfig = seeded_training(self.scenario.training, job.arm, job.seed)
         self.step_times = StepTimes(self.scenario.virtual, seed=job.seed)
-        self._cap_mbit = self.scenario.upload_caps_mbit()
         self._folder, self._places, self._logs = folder, places, logs
 
     @cached_property
@@ -58,40 +52,9 @@ class ArmRun:
         return build_topology(self.scenario.topology, self.sites)
 
     @cached_property
-    def _links_topology(self) -> Topology:
-        """The topology whose edges are the links that there are."""
-        has_own = "topology" in self.config.of_kind.keys
-        return build_topology(self.scenario.topology, self.sites if has_own else self.scenario.site_names)
-
-    @cached_property
-    def _shape(self) -> Callable[[str, str], LinkShape]:
-        return shapes_by_ends(self.scenario, self._links_topology)
-
-    def transfer_s(self, sender: str, receiver: str, num_bytes: int) -> float:
-        """Seconds until `num_bytes` from one site are at another: the link's delay, then its bandwidth or upload cap."""
-        shape = self._shape(sender, receiver)
-        rates_mbit = (shape.bandwidth_mbit, self._cap_mbit(sender, receiver))
-        slowest_mbit = min((rate for rate in rates_mbit if rate is not None), default=math.inf)
-        return shape.delay_s + num_bytes / (BYTES_PER_MBIT * slowest_mbit)
-
-    def all_reduce_s(self, total_bytes: int) -> float:
-        """Seconds that a ring all-reduce takes between all sites: 2 (n - 1) rounds, each as long as its slowest part. Sites
-        that are no neighbours use the quickest path between them."""
-        if len(self.sites) == 1:
-            return 0.0
-        part_bytes = total_bytes // len(self.sites)
-        graph: nx.DiGraph[str] = nx.DiGraph()
-        for a, b in connected_pairs(self.scenario, self._links_topology):
-            graph.add_edge(a, b, seconds=self.transfer_s(a, b, part_bytes))
-            graph.add_edge(b, a, seconds=self.transfer_s(b, a, part_bytes))
-        ring = zip(self.sites, [*self.sites[1:], self.sites[0]], strict=True)
-        round_s = max(
-            graph.edges[a, b]["seconds"]
-            if graph.has_edge(a, b)
-            else nx.dijkstra_path_length(graph, a, b, "seconds")
-            for a, b in ring
-        )
-        return 2 * (len(self.sites) - 1) * round_s
+    def network(self) -> Network:
+        """The links of the arm's topology, or of the scenario's if the arm has none."""
+        return Network(self.scenario, self.topology if self.config.has_graph else self.scenario.links_graph())
 
     @property
     def interval_steps(self) -> int:

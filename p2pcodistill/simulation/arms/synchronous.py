@@ -5,12 +5,11 @@ Gradients travel by a ring all-reduce. Buffers, such as running means, are the f
 
 from __future__ import annotations
 
-from p2pcodistill.simulation.arms.learner import wait_for_each_other
+from p2pcodistill.simulation.arms.mixing import mean
+from p2pcodistill.simulation.arms.network import count_all_reduce, wait_for_each_other
 from p2pcodistill.simulation.arms.run import ArmRun, make_workers
 from p2pcodistill.simulation.arms.weights import (
-    count_all_reduce,
     gradients_of,
-    mean,
     num_bytes,
     put,
     rounded,

@@ -16,7 +16,8 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction, train_side_by_side
-from p2pcodistill.simulation.arms.learner import ArmLearner, Tell, count_steps, wait_for_each_other
+from p2pcodistill.simulation.arms.learner import ArmLearner, Tell, count_steps
+from p2pcodistill.simulation.arms.network import wait_for_each_other
 from p2pcodistill.simulation.arms.run import ArmRun
 
 _STUDENT = "student+"  # no site can have this name, and with it the same seed

@@ -1,4 +1,4 @@
-"""Operations on whole models for arms: averaging, copying, and counting bytes on the wire.
+"""Operations on whole models for arms: reading, copying, and their size on the wire.
 
 The weights of a model are its trained floating-point parameters, and its buffers, in the module's order. Tied ones occur
 once, and buffers that do not belong to the state dict, such as masks, are left out.
@@ -12,7 +12,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.simulation.arms.learner import ArmLearner
 from p2pcodistill.simulation.scenario.arms import Precision
 
 
@@ -55,15 +54,6 @@ def rounded(tensors: Sequence[Tensor], precision: Precision) -> list[Tensor]:
     return [tensor.to(_dtype(precision)).to(tensor.dtype) for tensor in tensors]
 
 
-def mean(tensors_N: Sequence[Sequence[Tensor]], weights_N: Sequence[float] | None = None) -> list[Tensor]:
-    """The mean of N lists of tensors, tensor by tensor. By default, all have the same weight."""
-    weights_N = weights_N or [1] * len(tensors_N)
-    total = [tensor / (sum(weights_N) / weights_N[0]) for tensor in tensors_N[0]]
-    for tensors, weight in zip(tensors_N[1:], weights_N[1:], strict=True):
-        torch._foreach_add_(total, list(tensors), alpha=weight / sum(weights_N))
-    return total
-
-
 def start_alike(models: Sequence[Sequence[Tensor]]) -> bool:
     """Whether all `models`, given by their weights, are equal."""
     return all(
@@ -85,10 +75,3 @@ def num_bytes(tensors: Sequence[Tensor], precision: Precision) -> int:
 def _dtype(precision: Precision) -> torch.dtype:
     dtype: torch.dtype = getattr(torch, precision)
     return dtype
-
-
-def count_all_reduce(learners: Sequence[ArmLearner], total_bytes: int) -> None:
-    """Count a ring all-reduce of `total_bytes`, in which each of n learners sends 2 (n - 1) / n of them."""
-    for sender, receiver in zip(learners, [*learners[1:], learners[0]], strict=True):
-        if sender is not receiver:
-            sender.send(2 * (len(learners) - 1) * total_bytes // len(learners), receiver)

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.cli.parsing import (
-    SUGGESTED_WAIT_S,
     Commands,
     add_set,
     add_ways,
@@ -23,11 +22,18 @@ from p2pcodistill.cli.parsing import (
     with_way,
 )
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.scripts.named_arms import (
+    DEFAULT_GLOBAL_MODEL,
+    NAMES,
+    PLAIN_GLOBAL_MODEL,
+    named_arm,
+)
 
 _EPILOG = """\
 examples:
   p2pcodistill simulate train.py --sites 3 -- --data part{number}.csv
   p2pcodistill simulate train.py --sites 64 --topology ring star --average
+  p2pcodistill simulate train.py --arms alone averaged fedavg synchronous
   p2pcodistill simulate train.py --step-time 0.5 --bandwidth-mbit 20
   p2pcodistill simulate -m lab.train --real-nodes --outer-optimizer orthogonal
   p2pcodistill simulate nodes/paper.toml --script train.py
@@ -36,7 +42,8 @@ examples:
 
 A script runs in three training modes (codistillation, averaging, and a global
 model with the outer optimizer orthogonal), and as a local-only baseline at
-each site. A flag for one mode leaves out the others. In the script's
+each site. A flag for one mode leaves out the others, and --arms chooses freely,
+also the baselines FedAvg, D-PSGD and synchronous SGD. In the script's
 arguments, {name}, {number}, {num_sites}, {seed} and {folder} are replaced with
 each site's values.
 
@@ -58,6 +65,7 @@ again.
 """
 _FOR_SCRIPTS = {
     "arguments": "group.script_arguments",
+    "arms": "[[arms]]",
     "site": "[[sites]]",
     "ranks": "group.num_ranks",
     "cross_site": "cross_site",
@@ -163,6 +171,14 @@ def add_simulate(commands: Commands) -> None:
     program = script.add_mutually_exclusive_group()
     program.add_argument("--script", help="your script, if FILE is a site's file")
     program.add_argument("-m", "--module", help="a module in place of a script, as for python -m")
+    script.add_argument(
+        "--arms",
+        metavar="ARM",
+        nargs="+",
+        action="extend",
+        choices=NAMES,
+        help=f"run only these arms: any of {', '.join(NAMES)}",
+    )
     script.add_argument(
         "--site",
         metavar="'NAME ARGUMENTS'",
@@ -328,6 +344,7 @@ def _settings(site_file: Path | None, options: argparse.Namespace) -> dict[str, 
         return {"group": program}
     settings, notes = read_site_settings(site_file, program, options.set)
     sys.stderr.writelines(f"p2pcodistill: {note}\n" for note in notes)
+    settings["report"] = {"site_file": str(site_file.absolute())}
     if options.topology:
         settings.pop("topology", None)
     if options.average or global_model_flag(options):
@@ -390,26 +407,33 @@ def _scenario_of_script(options: argparse.Namespace, settings: dict[str, Any]) -
     if "topology" in assigned and len(options.topology or ()) > 1:
         raise ConfigError("--topology lists the graphs to compare: leave out --set topology")
     graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or [DEFAULT_TOPOLOGY]
-    ways = _ways(options, assigned)
-    if settings.get("codistillation", {}).get("averaging_share") and assigned["codistillation"].get(
-        "averaging_share"
-    ):
-        ways[0]["name"] = "averaged"
-    if graphs == [PAIR] and (options.sites or len(options.site or settings.get("sites", ()))) > 2:
-        ways[1:] = [way for way in ways[1:] if way["kind"] != "global-model"]  # it needs a connected graph
+    report = settings.get("report", {})
+    if options.arms:
+        arms = _chosen_arms(options, settings, assigned)
+        report |= {"compares_graphs": True} if len(graphs) > 1 else {}
+    else:
+        ways = _ways(options, assigned)
+        if settings.get("codistillation", {}).get("averaging_share") and assigned["codistillation"].get(
+            "averaging_share"
+        ):
+            ways[0]["name"] = "averaged"
+        if graphs == [PAIR] and (options.sites or len(options.site or settings.get("sites", ()))) > 2:
+            ways[1:] = [
+                way for way in ways[1:] if way["kind"] != "global-model"
+            ]  # it needs a connected graph
+        arms = [*ways, named_arm("alone", {})]
+        report |= {"extra_arms": [arm["name"] for arm in ways[1:]]} if len(ways) > 1 else {}
     group = {"script_arguments": [], "num_ranks": 1} | settings["group"]
     group |= {"script_arguments": options.arguments} if options.arguments else {}
     path = _program_of(group)
     table: dict[str, Any] = settings | {
         "name": "-".join(re.findall(r"[A-Za-z0-9]+", path.stem))[:40] or "script",
-        "report": {"title": group.get("module") or path.name},
+        "report": {"title": group.get("module") or path.name} | report,
         "group": group | {"num_ranks": options.ranks or group["num_ranks"]},
-        "arms": [*ways, {"name": "alone", "kind": "alone"}],
+        "arms": arms,
     }
     if options.outer_optimizer:
         table["global_model"] = table.get("global_model", {}) | {"outer_optimizer": options.outer_optimizer}
-    if len(ways) > 1:
-        table["report"]["extra_arms"] = [arm["name"] for arm in ways[1:]]
     if options.sites == 1 or len(options.site or ()) == 1:
         raise ConfigError(
             "one site has nobody to learn from: give --sites 2 or more, or --site once for each site"
@@ -427,30 +451,47 @@ def _scenario_of_script(options: argparse.Namespace, settings: dict[str, Any]) -
     return table | _given(options, "cross_site")
 
 
-def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[str, Any]]:
-    """The arms in which the sites work together, as nodes do with `--wait`. `assigned` has the keys of `--set` and
-    of a site's file."""
-    from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
-
+def _chosen_arms(
+    options: argparse.Namespace, settings: dict[str, Any], assigned: dict[str, Any]
+) -> list[dict[str, Any]]:
+    """The arms of `--arms`. The keys that choose a training mode move from the `settings` of a site's file to the arms of
+    that mode. `assigned` also has the keys of `--set`."""
+    if flag := "--average" if options.average else global_model_flag(options):
+        raise ConfigError(f"--arms names all arms that run: leave out {flag}")
+    for key in (each.partition("=")[0].strip() for each in options.set):
+        chooses_mode = key == "codistillation.averaging_share" or key.partition(".")[0] == "global_model"
+        if key == "arms" or (chooses_mode and {"codistilled", "averaged"} & {*options.arms}):
+            raise ConfigError(f"--set {key} would replace the training modes of --arms: leave one out")
     keys = given if isinstance(given := assigned.get("codistillation"), dict) else {}
-    waits = {} if "wait_s" in keys else {"wait_s": SUGGESTED_WAIT_S}
-    pace = {} if CHOSEN_PACE & keys.keys() else {"min_exchanges": USUAL_MIN_EXCHANGES}
-    codistilled = {"name": "codistilled", "kind": "codistilled", "codistillation": waits}
-    averaged = codistilled | {"name": "averaged", "codistillation": {"averaging_share": "auto"} | waits}
-    one_model: dict[str, Any] = {"name": "global-model", "kind": "global-model", "codistillation": pace}
+    arms = [named_arm(name, keys) for name in dict.fromkeys(options.arms)]
+    share, model = (
+        settings.get("codistillation", {}).pop("averaging_share", 0),
+        settings.pop("global_model", {}),
+    )
+    for arm in arms:
+        if arm["name"] == "averaged" and share:
+            arm["codistillation"]["averaging_share"] = share
+        elif arm["kind"] == "global-model":
+            arm["global_model"] = model | arm["global_model"]
+    return arms
+
+
+def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[str, Any]]:
+    """The arms in which the sites work together, without `--arms`. `assigned` has the keys of `--set` and of a site's
+    file."""
+    keys = given if isinstance(given := assigned.get("codistillation"), dict) else {}
     has_chosen = "averaging_share" in keys or "arms" in assigned
     if options.average and (has_chosen or "global_model" in assigned):
         raise ConfigError("--set has already chosen a training mode: leave out --average")
-    if "global_model" in with_way(assigned, options):
-        return [one_model]
+    if "global_model" in with_way(assigned, options):  # whose table has its own `wait_s`
+        return [named_arm(PLAIN_GLOBAL_MODEL, {key: keys[key] for key in keys.keys() - {"wait_s"}})]
     if options.average:
-        return [averaged]
-    if has_chosen or "search" in assigned or len(options.topology or ()) > 1:
-        return [codistilled]
-    one_model["global_model"] = {"outer_optimizer": "orthogonal"}
-    if "wait_s" in keys:  # a global model has that key in its own table
-        one_model["global_model"]["wait_s"], pace["wait_s"] = keys["wait_s"], 0
-    return [codistilled, *[averaged] * _may_average(keys), one_model]
+        names = ["averaged"]
+    elif has_chosen or "search" in assigned or len(options.topology or ()) > 1:
+        names = ["codistilled"]
+    else:
+        names = ["codistilled", *["averaged"] * _may_average(keys), DEFAULT_GLOBAL_MODEL]
+    return [named_arm(name, keys) for name in names]
 
 
 def _may_average(keys: dict[str, Any]) -> bool:

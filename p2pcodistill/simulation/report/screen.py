@@ -81,4 +81,5 @@ def more_seeds_line(scenario: ScenarioConfig, summary: Summary, folder: Path) ->
     taken = {*seeds, *(load_toml(trials).get("seeds", ()) if trials.exists() else ())}
     new = itertools.islice((seed for seed in itertools.count() if seed not in taken), num_new)
     command = ["p2pcodistill", "simulate", "--resume", str(folder), "--seeds", *map(str, (*seeds, *new))]
-    return f"{purpose}, add seeds: {shlex.join(command)}"
+    caveat = " (after an edit of the script's code, this runs everything again)" * scenario.has_script
+    return f"{purpose}, add seeds{caveat}: {shlex.join(command)}"

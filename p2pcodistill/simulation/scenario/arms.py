@@ -9,7 +9,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from p2pcodistill.core.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.arms.kinds import KINDS, ArmKind
+from p2pcodistill.simulation.arms.kinds import KINDS, LOCKSTEP_KEYS, ArmKind
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.scenario.links import LinkConfig
 
@@ -168,13 +168,18 @@ class ArmConfig(StrictModel):
                 f"the arm {self.name!r} is {self.kind}, which sends gradients: set its precision to float32, float16 or "
                 "bfloat16"
             )
+        self.require_keys(self.of_kind.keys | LOCKSTEP_KEYS.get(self.kind, frozenset()))
+        return self
+
+    def require_keys(self, allowed: frozenset[str], instead: str = "") -> None:
+        """Raise ConfigError if the arm sets a key of certain kinds that is not `allowed`. `instead` says what that is for,
+        by default the kinds that have it."""
         optional = set().union(*(kind.keys for kind in KINDS.values()))
         for key in type(self).model_fields:
             is_set = getattr(self, key) not in ((None,) if key == "global_model" else (None, {}))
-            if key in optional - self.of_kind.keys and is_set:
-                others = [name for name, kind in KINDS.items() if key in kind.keys]
+            if key in optional - allowed and is_set:
+                others = ", ".join(name for name, kind in KINDS.items() if key in kind.keys)
                 raise ConfigError(
-                    f"the arm {self.name!r} is {self.kind}: remove its {key}, which is for arms of the kind "
-                    f"{', '.join(others)}"
+                    f"the arm {self.name!r} is {self.kind}: remove its {key}, which is for "
+                    + (instead or f"arms of the kind {others}")
                 )
-        return self

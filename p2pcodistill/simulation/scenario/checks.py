@@ -54,8 +54,10 @@ def refuse_waiting(scenario: ScenarioConfig) -> None:
 
 def check_graphs(scenario: ScenarioConfig) -> None:
     """Raise as `check_edges` does, for the scenario's topology and for that of each arm."""
-    # Only arms that run as nodes can be divided into pairs. The others take their links from the scenario's topology.
-    is_divided = scenario.synthetic is None and all(arm.of_kind.module is None for arm in scenario.arms)
+    # Only arms that run as nodes or scripts can be divided into pairs. The others take their links from the scenario's topology.
+    is_divided = scenario.has_script or (
+        scenario.synthetic is None and all(arm.of_kind.module is None for arm in scenario.arms)
+    )
     if not (is_divided and scenario.topology == PAIR and len(scenario.sites) > 2):
         check_edges(scenario.topology, scenario.sites, scenario.links)
     for arm in scenario.arms:
@@ -85,6 +87,9 @@ def graph_notes(scenario: ScenarioConfig) -> list[str]:
         if arm.has_graph and files_of((run := scenario.of_arm(arm)).topology):
             averages = arm.kind != "codistilled" or bool(run.codistillation.averaging_share)
             graph, has_global_model = scenario.graph_of(arm), run.global_model is not None
+            if scenario.is_lockstep(arm) and graph.diagonal_at(0) is not None:
+                averages = False
+                notes[f"{arm.name} mixes by the entries of the matrix, including its diagonal"] = None
             notes |= dict.fromkeys(graph.notes(averages=averages, has_global_model=has_global_model))
     return [*notes]
 

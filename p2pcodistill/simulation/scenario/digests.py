@@ -7,7 +7,6 @@ import json
 from typing import Any
 
 from p2pcodistill.core.config.codistillation import CHOSEN_PACE
-from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.script import budget_shares
@@ -27,9 +26,7 @@ def arm_digest(scenario: ScenarioConfig, arm: ArmConfig) -> str:
         "budget": budget_shares(scenario, arm) if scenario.has_script else None,
     }
     if not is_lone:
-        graph = build_topology(
-            run.topology, scenario.components_of(arm)[0] if arm.has_graph else run.site_names
-        )
+        graph = scenario.graph_of(arm) if arm.has_graph else scenario.links_graph()
         said["graph"] = [graph.digest.hex(), sorted(map(repr, graph.links.items()))]
         if run.codistillation.wait_s:  # such sites choose the pace, unless it is set
             said["pace"] = sorted(CHOSEN_PACE & run.codistillation.model_fields_set)

@@ -45,8 +45,8 @@ def on_each_graph(table: dict[str, Any], scenario: ScenarioConfig, graphs: Seque
     """The `table` of `scenario`, in which each arm that follows the scenario's topology runs on each of the `graphs`.
 
     Arms with a topology of their own are left out; if all have one, the first takes the `graphs`. Claims on arms that are
-    gone are left out, too. A lone arm is added if there is none, and the first one gets all sites that are compared with it.
-    Raises ConfigError.
+    gone are left out, too. A lone arm is added if there is none, unless the scenario is already a comparison of graphs,
+    as with `--arms`. The first one gets all sites that are compared with it. Raises ConfigError.
     """
     for graph in graphs:
         if graphs.count(graph) > 1:
@@ -56,12 +56,15 @@ def on_each_graph(table: dict[str, Any], scenario: ScenarioConfig, graphs: Seque
             "nothing is trained with [synthetic], so no graph has a gain: give --topology one graph"
         )
     with_graph = [arm for arm in scenario.arms if arm.has_graph]
+    if not with_graph and scenario.report.compares_graphs:
+        return table
     if not with_graph:
         raise ConfigError("no arm has a topology: add one of the kind codistilled, or leave out --topology")
     repeated = [arm for arm in with_graph if arm.topology is None] or with_graph[:1]
     taken = {arm.name for arm in scenario.arms if not arm.has_graph}
     baseline = next((arm for arm in scenario.arms if arm.kind == "alone"), None)
     num_sites = max(len(scenario.sites_of(arm)) for arm in repeated)
+    is_ambiguous = len(repeated) > 1 or any(map(scenario.is_lockstep, scenario.arms))
     arms: dict[str, list[dict[str, Any]]] = {}
     for arm in scenario.arms:
         own = _table_of(arm)
@@ -69,13 +72,16 @@ def on_each_graph(table: dict[str, Any], scenario: ScenarioConfig, graphs: Seque
             own["num_sites"] = num_sites
         arms[arm.name] = [] if arm.has_graph else [own]
         for graph in graphs if arm in repeated else ():
-            name = _free_name(_name_of(graph) + f"-{arm.name}" * (len(repeated) > 1), taken)
+            name = _free_name(_name_of(graph) + f"-{arm.name}" * is_ambiguous, taken)
             taken.add(name)
             arms[arm.name].append(own | {"name": name, "topology": graph})
     lone = [{"name": _free_name("alone", taken), "kind": "alone"}]
     gone = {arm.name for arm in with_graph}
     table = table | {
-        "arms": [*itertools.chain(*arms.values()), *lone * (baseline is None)],
+        "arms": [
+            *itertools.chain(*arms.values()),
+            *lone * (baseline is None and not scenario.report.compares_graphs),
+        ],
         "claims": [
             written
             for written, claim in zip(table.get("claims", ()), scenario.claims, strict=True)

@@ -2,7 +2,8 @@
 
 A scenario defines the sites, their data, who teaches whom, how they train, and which arms are compared under which seeds.
 All arms use the same model, batch size, number of steps and schedule unless an arm overrides them. Paths are relative to the
-file's folder. Faults only affect codistilled arms, and links also those that average weights.
+file's folder. Faults only affect codistilled arms and a script's lockstep arms, and links also the other arms that average
+weights.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.config import SumsConfig
-from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
+from p2pcodistill.simulation.arms.kinds import KINDS, LOCKSTEP_KEYS, OF_GROUPS, POOLED_SITE
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, check_claims
 from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
 from p2pcodistill.simulation.scenario.faults import FaultConfig, check_faults
@@ -129,6 +130,14 @@ class ScenarioConfig(StrictModel):
         """Whether the sites run a user's script or module, in place of a built-in task."""
         return self.group.program is not None
 
+    def is_lockstep(self, arm: ArmConfig) -> bool:
+        """Whether the arm is a baseline of a script, whose sites mix their weights or gradients without nodes."""
+        return self.has_script and arm.kind in LOCKSTEP_KEYS
+
+    def keys_of(self, arm: ArmConfig) -> frozenset[str]:
+        """The `ArmKind.keys` that apply to the arm in this scenario."""
+        return LOCKSTEP_KEYS[arm.kind] if self.is_lockstep(arm) else arm.of_kind.keys
+
     def upload_caps_mbit(self) -> Callable[[str, str], float | None]:
         """A function that returns the cap on what a site sends to a peer; None: no cap."""
         listed = {frozenset(link.between): link for link in self.links if link.between != "all"}
@@ -146,15 +155,15 @@ class ScenarioConfig(StrictModel):
         return self.report.title or self.name
 
     def of_arm(self, arm: ArmConfig) -> ScenarioConfig:
-        """The scenario as the arm runs it: with its overrides, and with only those relays that take part in it. Faults only
-        affect codistilled arms."""
+        """The scenario as the arm runs it: with its overrides, and with only those relays that take part in it, and only
+        those faults that affect it."""
         faults = self.faults if arm.faults is None else arm.faults
         return self.model_copy(
             update={
                 "sites": self._sites_with_relays_in(arm),
                 "topology": arm.topology or self.topology,
                 "links": self.links if arm.links is None else arm.links,
-                "faults": faults if arm.kind == "codistilled" else (),
+                "faults": faults if "faults" in self.keys_of(arm) else (),
                 **dict(self._sections_of(arm)),
             }
         )
@@ -204,13 +213,18 @@ class ScenarioConfig(StrictModel):
     def components_of(self, arm: ArmConfig) -> list[tuple[str, ...]]:
         """The parts of the arm's graph that have no edge between them: its pairs, or else all its sites."""
         names = self.sites_of(arm)
-        if arm.kind == "codistilled" and (arm.topology or self.topology) == PAIR and len(names) % 2 == 0:
+        is_divisible = arm.kind == "codistilled" or (arm.has_graph and self.has_script)
+        if is_divisible and (arm.topology or self.topology) == PAIR and len(names) % 2 == 0:
             return [*itertools.batched(names, 2, strict=True)]
         return [names]
 
     def graph_of(self, arm: ArmConfig) -> Topology:
         """The arm's graph; that of its first pair, if it has several. Raises TopologyError."""
         return build_topology(arm.topology or self.topology, self.components_of(arm)[0])
+
+    def links_graph(self) -> Topology:
+        """The graph whose edges are the links of arms without a topology. It has to connect all sites, unlike pairs."""
+        return build_topology("full" if self.topology == PAIR else self.topology, self.site_names)
 
     def pool_of(self, arm: ArmConfig) -> tuple[str, ...]:
         """The sites whose data is pooled, in an arm with one site for all."""
@@ -273,7 +287,7 @@ class ScenarioConfig(StrictModel):
                     f"{num_steps} steps: choose an earlier step"
                 )
         try:
-            if "links" in arm.of_kind.keys:
+            if "links" in self.keys_of(arm):
                 check_links(run.links, self.sites_of(arm))
             check_faults(run.faults, self.sites_of(arm))
         except ConfigError as error:
@@ -364,17 +378,17 @@ class ScenarioConfig(StrictModel):
             for trial, _, _ in trial_arms(self.search, self.arms).values():
                 self._check_arm(trial)
         for key in ("links", "faults"):
-            if getattr(self, key) and all(key not in arm.of_kind.keys for arm in self.arms):
+            if getattr(self, key) and all(key not in self.keys_of(arm) for arm in self.arms):
                 kinds = ", ".join(name for name, kind in KINDS.items() if key in kind.keys)
                 raise ConfigError(f"{key} only affect arms of the kind {kinds}: add one, or remove them")
-        if self.report.compares_graphs and not (
-            any(arm.has_graph for arm in self.arms) and any(arm.kind == "alone" for arm in self.arms)
-        ):
+        has_both = any(arm.has_graph for arm in self.arms) and any(arm.kind == "alone" for arm in self.arms)
+        if self.report.compares_graphs and not (has_both or self.has_script):
             raise ConfigError(
                 "report.compares_graphs needs an arm with a topology, and one of the kind alone: add them, or remove it"
             )
         num_models = {
-            arm.name: 1 if arm.of_kind.sites == "one" else len(self.sites_of(arm)) for arm in self.arms
+            arm.name: 1 if arm.of_kind.sites == "one" and not self.has_script else len(self.sites_of(arm))
+            for arm in self.arms
         }
         check_claims(self.claims, num_models, len(self.seeds))
         return self

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from p2pcodistill.assembly.mirror.originals import mirrored
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.arms.kinds import LOCKSTEP_FAULTS, LOCKSTEP_KEYS
 
 if TYPE_CHECKING:
     from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -34,10 +35,14 @@ def check_script(scenario: ScenarioConfig, arm: ArmConfig) -> None:
             raise ConfigError(
                 "there are arguments for a script, but no script: set group.script, or remove them"
             )
+        arm.require_keys(arm.of_kind.keys)
         return
-    if arm.kind not in ("codistilled", "alone"):
+    if arm.kind in LOCKSTEP_KEYS:
+        _check_lockstep(scenario, arm)
+    elif arm.kind not in ("codistilled", "alone"):
         raise ConfigError(
-            f"the arm {arm.name!r} is {arm.kind}, which a script cannot be: choose codistilled, global-model or alone"
+            f"the arm {arm.name!r} is {arm.kind}, which a script cannot be: choose codistilled, global-model, "
+            f"{', '.join(LOCKSTEP_KEYS)} or alone"
         )
     for key in ("data", "task", "training"):
         if key in scenario.model_fields_set:
@@ -48,6 +53,24 @@ def check_script(scenario: ScenarioConfig, arm: ArmConfig) -> None:
     for site in scenario.sites:
         if site.data:
             raise ConfigError(f"the site {site.name!r} lists data, but {_INSTEAD}")
+
+
+def _check_lockstep(scenario: ScenarioConfig, arm: ArmConfig) -> None:
+    arm.require_keys(LOCKSTEP_KEYS[arm.kind], "built-in tasks")
+    start = f"the arm {arm.name!r} is {arm.kind}, which runs without nodes"
+    if scenario.mode != "virtual" or scenario.cross_site:
+        raise ConfigError(
+            f"{start}, in virtual time: that needs Linux, one rank per site, and neither --real-nodes nor --cross-site. "
+            "Change that, or leave out the arm"
+        )
+    if scenario.sums is not None:
+        raise ConfigError(f"{start}, and [sums] needs them: leave out one of the two")
+    for fault in scenario.of_arm(arm).faults:
+        if fault.kind not in LOCKSTEP_FAULTS:
+            raise ConfigError(
+                f"{start}, so it only has the faults {', '.join(LOCKSTEP_FAULTS)}: remove the fault {fault.kind!r}, or "
+                "give the arm its own list of faults"
+            )
 
 
 def budget_shares(scenario: ScenarioConfig, arm: ArmConfig) -> dict[str, Any]:

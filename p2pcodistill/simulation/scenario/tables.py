@@ -105,3 +105,5 @@ class ReportConfig(StrictModel):
     that stands for it."""
     extra_arms: tuple[str, ...] = ()
     """Arms of a script that are left out if they fail. `summary.json` lists them under `ways`, but not `against_alone`."""
+    site_file: Path | None = None
+    """Set by `simulate`: the site's file that the settings came from, which the advice for deployment names."""

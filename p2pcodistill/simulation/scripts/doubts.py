@@ -35,10 +35,10 @@ def doubts(arms: Sequence[ArmResult], baseline: str | None, written: Mapping[str
             "overwritten them: restore them from the copies, and save in p2pcodistill.site().folder."
         )
     lone = {arm.seed: arm.sites for arm in arms if arm.name == baseline}
-    ways = dict.fromkeys(arm.name for arm in arms if arm.kind == "codistilled")
+    ways = dict.fromkeys(arm.name for arm in arms if arm.kind != "alone")
     places: dict[str, dict[tuple[str, str], None]] = {}
     for arm in arms:
-        if arm.kind != "codistilled":
+        if arm.kind == "alone":
             continue
         for site, history in arm.sites.items():
             found = [*_of_site(history), *_of_repetitions(arm, site, arms, lone.get(arm.seed, {}))]

@@ -14,6 +14,8 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 _TEACHER_MODEL_BYTES = 2
 """The least that a site keeps for each trained parameter of each teacher, besides the codec's reference."""
+_ROW_BYTES = 8
+"""For each parameter in a lockstep arm: the site's row of X, in its fork and in the simulator."""
 
 
 class Footprint(StrictModel):
@@ -44,14 +46,19 @@ class _Memory(NamedTuple):
         return self.num_devices * int(self.free_bytes // max(1.0, self.site_bytes))
 
 
-def _scarcest(footprint: Footprint, has_global_model: bool, num_others: int) -> _Memory:
+def _with_nodes(footprint: Footprint, has_global_model: bool, num_others: int) -> _Memory:
     """`num_others` counts a site's teachers, or the other members of its global model."""
-    on_gpu = footprint.gpu_bytes > 0
     if has_global_model:
-        exchange_bytes, models_bytes = member_bytes(num_others, has_momentum=False), 0
-    else:
-        exchange_bytes = teacher_bytes(num_others=num_others, num_ranks=1, encodes_on_host=not on_gpu)
-        models_bytes = _TEACHER_MODEL_BYTES * num_others * footprint.num_trained
+        return _scarcest(footprint, member_bytes(num_others, has_momentum=False), 0)
+    exchange_bytes = teacher_bytes(
+        num_others=num_others, num_ranks=1, encodes_on_host=not footprint.gpu_bytes
+    )
+    return _scarcest(footprint, exchange_bytes, _TEACHER_MODEL_BYTES * num_others * footprint.num_trained)
+
+
+def _scarcest(footprint: Footprint, exchange_bytes: float, models_bytes: int) -> _Memory:
+    """The exchange takes `exchange_bytes` of the host for each trained parameter, and `models_bytes` beside the model."""
+    on_gpu = footprint.gpu_bytes > 0
     host_bytes = footprint.host_bytes + exchange_bytes * footprint.num_trained + models_bytes * (not on_gpu)
     host = _Memory("host memory", host_bytes, footprint.free_host_bytes, 1)
     if not on_gpu:
@@ -65,6 +72,8 @@ def _scarcest(footprint: Footprint, has_global_model: bool, num_others: int) -> 
 def _memory_for(footprint: Footprint, scenario: ScenarioConfig, arm: ArmConfig) -> Callable[[int], _Memory]:
     """A function of the number of sites, for this arm with at most as many teachers per site as it has now."""
     has_global_model = scenario.of_arm(arm).global_model is not None
+    if scenario.is_lockstep(arm):
+        return lambda _num_sites: _scarcest(footprint, _ROW_BYTES, 0)
     graph = scenario.graph_of(arm) if arm.has_graph else None
     if graph is None:
         num_others = 0
@@ -72,12 +81,12 @@ def _memory_for(footprint: Footprint, scenario: ScenarioConfig, arm: ArmConfig) 
         num_others = len(graph.members) - 1
     else:
         num_others = sum(len(graph.teachers_of(site)) for site in graph.members) // len(graph.members)
-    return lambda num_sites: _scarcest(footprint, has_global_model, min(num_others, num_sites - 1))
+    return lambda num_sites: _with_nodes(footprint, has_global_model, min(num_others, num_sites - 1))
 
 
 def require_room(footprint: Footprint, scenario: ScenarioConfig, arm: ArmConfig) -> None:
     """Raise ConfigError, with the number of sites that would fit, if those of `arm` do not."""
-    if not arm.has_graph:  # its sites can run one after the other
+    if arm.kind == "alone":  # its sites can run one after the other
         return
     num_sites, memory_for = len(scenario.components_of(arm)[0]), _memory_for(footprint, scenario, arm)
     if footprint.gpu_bytes and footprint.is_exclusive and num_sites > len(footprint.gpus):

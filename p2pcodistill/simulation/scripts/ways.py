@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.modes import mode_lines
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.simulation.deploying import way_of
+from p2pcodistill.simulation.deploying import node_settings, only_simulated_line
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 _OWN_EXAMPLES = (
@@ -45,7 +45,9 @@ def _selection(
 ) -> list[str]:
     """How real nodes train as the arm of this `name` did."""
     arm = next(arm for arm in scenario.arms if arm.name == name)
-    flags, tables = way_of(scenario, arm)
+    if arm.kind != "codistilled":
+        return [only_simulated_line(arm)]
+    flags, tables = node_settings(scenario, arm, graph_flags)
     budgets = [history.state.budget for run in arms if run.name == name for history in run.sites.values()]
     if name in scenario.report.extra_arms and (budget := next(filter(None, budgets), None)):
         tables["global_model"]["num_tokens"] = budget.spent.budget_tokens  # it has pooled those of the script
@@ -55,6 +57,6 @@ def _selection(
         if keys
     ]
     return [
-        f"At real sites: {shlex.join(['p2pcodistill', 'node', *flags, *graph_flags])}",
+        f"At real sites: {shlex.join(['p2pcodistill', 'node', *flags])}",
         *([f"In each site's file, write {'; and '.join(needs)}"] if needs else []),
     ]

@@ -85,7 +85,8 @@ def _lay_out(job: Job, scenario: ScenarioConfig, folder: Path) -> dict[str, Node
 
 
 def _run_scripts(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs, seat: int) -> None:
-    from p2pcodistill.simulation.virtual.forked.job import ForkedJob  # late: no other job needs it
+    from p2pcodistill.simulation.virtual.forked.job import ForkedJob  # late: no other job needs these
+    from p2pcodistill.simulation.virtual.forked.job_scripts import JobScripts
 
     setup = ScriptSetup.model_validate_json(os.environ.pop(SCRIPTS_VARIABLE))
 
@@ -102,7 +103,13 @@ def _run_scripts(job: Job, scenario: ScenarioConfig, folder: Path, logs: Virtual
             check(footprint)
             setup = setup.model_copy(update={"gpus": footprint.gpus or setup.gpus})
     places = _lay_out(job, scenario, folder)
-    ForkedJob(job, scenario, folder, places, logs, setup=setup, seat=seat, probe=probe).run()
+    scripts = JobScripts(job, scenario, folder, places, logs, setup=setup, seat=seat, probe=probe)
+    if scenario.is_lockstep(job.arm):
+        from p2pcodistill.simulation.virtual.lockstep.job import run_in_lockstep  # late: it imports torch
+
+        run_in_lockstep(job, scenario, folder, scripts)
+    else:
+        ForkedJob(job, scenario, folder, scripts).run()
 
 
 def _train(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:

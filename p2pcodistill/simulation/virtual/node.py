@@ -47,6 +47,7 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopped,
     VersionAnnounced,
 )
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
 )
@@ -94,6 +95,7 @@ class VirtualNode:
         self._clock, self._scale = surroundings.clock, surroundings.settings.bytes_scale
         self._site: SiteRuntime | None = None
         self._calls: deque[tuple[_Call, tuple[Any, ...]]] = deque()  # the first one is running
+        self._earlier = RunTotals()  # the traffic before the last start
         self._uploads_s = math.inf  # when the site wants to serve chunks again
         self._is_leaving = self._comes_back = False
 
@@ -132,6 +134,8 @@ class VirtualNode:
         services = SparseSumService.of_table(self.global_model()), sums
         self._site = SiteRuntime(self._role, world, [service for service in services if service is not None])
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
+        if (linked := self._role.neighbours_of) is not None:  # all members of a global model teach each other
+            neighbours = [name for name in neighbours if name in linked[self.name]]
         run, incarnation = self._role.run, self.store.incarnation
         self.report(
             NodeStarted(self.name, run, "virtual", incarnation, neighbours, 0, **self.logged_at_start)
@@ -160,7 +164,7 @@ class VirtualNode:
         """Replace the machine, whose node is down, with a new one with an empty disk."""
         assert self._site is None, "the node is down"
         self.store = empty_store(self.name)
-        self._sum_store, self._refused_step = {}, 0
+        self._sum_store, self._refused_step, self._earlier = {}, 0, RunTotals()
         self.ranks.forget()
 
     def leave(self) -> None:
@@ -186,6 +190,7 @@ class VirtualNode:
                 self.start()
 
     def _go_down(self, why: str) -> None:
+        self._earlier = self.totals()
         self._site, self._uploads_s = None, math.inf
         self._is_leaving = self._comes_back = False
         self.store.close()
@@ -243,6 +248,14 @@ class VirtualNode:
         """Log the traffic so far, if the site has links."""
         if self._site is not None and self.links:
             self._site.measurements.write_traffic(0)
+
+    def totals(self) -> RunTotals:
+        """The bytes that the site has sent and received, across the restarts of its node."""
+        traffic = () if self._site is None else [*self._site.world.transport.traffic().values()]
+        return RunTotals(
+            self._earlier.num_bytes_sent + sum(each.num_bytes_sent for each in traffic),
+            self._earlier.num_bytes_received + sum(each.num_bytes_received for each in traffic),
+        )
 
     def take(self, ready: FrameReady | ReferenceReady, data: bytes) -> None:
         """Take a frame of the ranks, which is `data` instead of a file."""

@@ -83,6 +83,8 @@ def _imports_of(scenario: ScenarioConfig, folder: Path) -> list[str]:
     imports = [f"from {__package__}.job import scenario_in; scenario_in({str(folder)!r})"]
     if scenario.has_script:  # whose own template has torch
         imports.append(f"import {__package__}.forked.job")
+        if any(map(scenario.is_lockstep, scenario.arms)):
+            imports.append(f"import {__package__}.lockstep.job")
     elif scenario.synthetic is None:
         imports += [
             "import torch._dynamo",  # every optimizer loads it

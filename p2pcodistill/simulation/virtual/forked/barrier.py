@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 from multiprocessing.connection import Connection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -37,6 +37,8 @@ class TimeGrant(NamedTuple):
     """The duration of a teacher's forward pass on the same batch, as a fraction of `step_time_s`."""
     ruin_seed: int | None
     """After the fault `corrupt`, the seed of the random values that the site publishes instead of its weights."""
+    reply: Any = None
+    """In a lockstep arm, the result of the last `request` (see `lockstep.messages`)."""
 
 
 class TimeSlice(NamedTuple):
@@ -51,6 +53,8 @@ class TimeSlice(NamedTuple):
     num_steps: int
     gpu_bytes: int
     """The memory that PyTorch has reserved on the fork's GPU."""
+    request: Sequence[Any] | None = None
+    """In a lockstep arm, the collective at which the fork waits."""
 
 
 class SliceNotice(Enum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import Any
@@ -13,7 +13,9 @@ import torch
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
+from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import ExchangeInbox
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.config.site import LaunchSpec
 from p2pcodistill.core.distributed.devices import wait_for_events
 from p2pcodistill.core.group.exchange import GroupExchange
@@ -43,6 +45,8 @@ from p2pcodistill.simulation.virtual.forked.barrier import (
     send_notice,
 )
 from p2pcodistill.simulation.virtual.forked.work import FORWARD_SHARE, ProcessorShares, WorkMeter
+from p2pcodistill.simulation.virtual.lockstep.messages import Settings
+from p2pcodistill.simulation.virtual.lockstep.modes import lockstep_mode
 from p2pcodistill.simulation.virtual.wiring import AtOnce, MemoryOutbox, ruined
 
 _LATENESS_SHARE = 0.02
@@ -64,6 +68,7 @@ class ForkTime:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._grant = receive_grant(connection)
+        self._lockstep = None if self._grant.reply is None else Settings(*self._grant.reply)
         self._now_s = self._updated_s = self._grant.now_s
         self._sent: list[tuple[float, bytes, bytes | None]] = []
         self._has_sent_frame = False
@@ -114,11 +119,25 @@ class ForkTime:
         )
         return _Exchange(self, node, machine=machine, **options)
 
+    def training_mode(self, progress: TrainingProgress, weight: float | None) -> Collaboration | None:
+        """See `VirtualTime`."""
+        return self._lockstep and lockstep_mode(self._lockstep, self._collective, progress, weight)
+
+    def _collective(self, request: Sequence[Any]) -> Any:
+        self._end_slice(0.0, request)
+        reply, self._grant = (
+            self._grant.reply,
+            self._grant._replace(reply=None),
+        )  # it is as large as the model
+        return reply
+
     def begin(self, codistiller: CoreCodistiller) -> None:
         """See `VirtualTime`."""
         self._codistiller = codistiller
         stopwatch = codistiller.context.judge.stopwatch
         self._work, self.shares = WorkMeter(stopwatch, self._charge), ProcessorShares(stopwatch)
+        if self._lockstep is not None:
+            codistiller.wait()  # for the first site's weights
         self.end_update()
 
     def enqueue(self, message: RankMessage) -> None:
@@ -159,11 +178,11 @@ class ForkTime:
             self._end_slice(0.0)
         self._end_slice(pause_s)
 
-    def _end_slice(self, pause_s: float | None) -> None:
+    def _end_slice(self, pause_s: float | None, request: Sequence[Any] | None = None) -> None:
         sent, self._sent, self._num_polls = self._sent, [], 0
         num_steps = 0 if self._codistiller is None else self._codistiller.num_steps
         gpu_bytes = torch.cuda.memory_reserved() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
-        send(self._connection, TimeSlice(sent, self._now_s, pause_s, num_steps, gpu_bytes))
+        send(self._connection, TimeSlice(sent, self._now_s, pause_s, num_steps, gpu_bytes, request))
         self._grant = receive_grant(self._connection)
         self._heartbeat_s = time.monotonic() + _HEARTBEAT_INTERVAL_S
         self._now_s, self._has_yielded_core = self._grant.now_s, False

@@ -27,6 +27,7 @@ from p2pcodistill.core.node.workers.base import RankNews
 from p2pcodistill.core.node.workers.group_process import restart_delay_s
 from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted, ResultFixed
 from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.forked.barrier import TimeGrant, TimeSlice
@@ -66,6 +67,8 @@ class _Launch:
     orders: list[bytes] = field(default_factory=list)
     state: SiteState = field(default_factory=SiteState)
     on_stopped: Callable[[], None] | None = None
+    totals: RunTotals | None = None
+    """The traffic that the rank was last sent."""
 
 
 class ScriptRanks:
@@ -164,6 +167,9 @@ class ScriptRanks:
             if shared.may_run_ahead() and launch.on_stopped is None:
                 next_barrier_s = launch.run_ahead.until_s(from_s, self.num_steps, pause_s)
         until_s = max(from_s + pause_s, self._clock.now_s + _EPSILON_S)
+        if self._node.is_heard and launch.totals != (totals := self._node.totals()):
+            launch.totals = totals
+            self._send(launch, totals)
         orders, launch.orders = launch.orders, []
         launch.offered.begin_slice()
         grant = TimeGrant(
@@ -237,7 +243,7 @@ class ScriptRanks:
         may_restart = self._num_restarts < self._launches.group.max_restarts
         if self._launches.check_hang(busy_s, self._node.report, may_restart=may_restart):
             assert self._launch is not None and self._launch.script.fork is not None, "it is computing"
-            self._launch.script.fork.send_noticeal(signal.SIGKILL)  # which counts as a crash
+            self._launch.script.fork.send_signal(signal.SIGKILL)  # which counts as a crash
 
     def _fail_early(self, status: int) -> None:
         """Raise the error of an exit that fails the job right away. If another script hangs, the simulator would never reach
