@@ -25,6 +25,12 @@ class FaultInjected(Event, name="fault-injected"):
         return self.kind in ("kill", "replace", "hostile")
 
 
+class RoundCompleted(Event, name="round-completed"):
+    """In a lockstep arm of a script, the site has mixed its weights after `step` updates, or the gradients for that update."""
+
+    step: int
+
+
 class SyntheticMeasured(Event, name="synthetic-measured"):
     """A simulation without training as a whole, at `step` of each site: what has been exchanged by now.
 

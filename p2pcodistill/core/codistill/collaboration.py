@@ -77,6 +77,11 @@ class Collaboration:
         the exchange."""
         return 0.0
 
+    def has_mixed(self, step: int) -> bool | None:
+        """In a mode with synchronous rounds, whether `step` has ended with one; None in other modes. The learning curves of
+        such a mode only have points after rounds, so that they do not show the local models in between."""
+        return None
+
     @property
     def is_held(self) -> bool:
         """Whether the next update has to wait for other sites."""

@@ -140,6 +140,8 @@ class ValidationLog:
         training continues.
         """
         validator = self._validator
+        if (has_mixed := self._collaboration.has_mixed(step)) is False:
+            return
         interval_steps = min(max(10, step // 10), planned_steps / NUM_POINTS or math.inf)
         known_step, loss = validator.known_loss
         if (step < self._curve_step + interval_steps and step != known_step) or step == planned_steps:
@@ -152,7 +154,7 @@ class ValidationLog:
             if not validator.has_function:
                 return
             is_budgeted = validator.time.allows("curve")
-            if not (is_budgeted or self._needs_extra_point(step, planned_steps)):
+            if not (is_budgeted or has_mixed or self._needs_extra_point(step, planned_steps)):
                 return
             self._num_extra_points += not is_budgeted
             with validator.asking("curve" if is_budgeted else None):

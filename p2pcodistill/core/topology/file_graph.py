@@ -36,7 +36,7 @@ class FileGraph:
     notes: tuple[str, ...] = ()
     """One line that names the source and says what was merged, left out or renamed; none if nothing was. For `Topology`."""
     diagonal: dict[str, float] | None = None
-    """If the file is a mixing matrix: each site's weight for itself, unless that is 0. The `edges` have the other entries."""
+    """If the file is a mixing matrix: each site's weight for itself, unless that is 0. The `edges` have the rest."""
 
 
 def from_networkx(

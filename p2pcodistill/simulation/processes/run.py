@@ -44,7 +44,7 @@ from p2pcodistill.simulation.files import (
 from p2pcodistill.simulation.finished import FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs, plan, startable
 from p2pcodistill.simulation.length import load_with_length
-from p2pcodistill.simulation.outcome import read_results, report, with_plain_global_model
+from p2pcodistill.simulation.outcome import read_results, report
 from p2pcodistill.simulation.preflight import check_arms
 from p2pcodistill.simulation.processes.job_run import JobRun
 from p2pcodistill.simulation.processes.namespaces import remove_leftovers, require_namespaces
@@ -69,6 +69,7 @@ from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.scripts.named_arms import DEFAULT_GLOBAL_MODEL, PLAIN_GLOBAL_MODEL
+from p2pcodistill.simulation.scripts.ways import with_plain_global_model
 from p2pcodistill.simulation.scripts.written import written_files
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice
 from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate, why_real_nodes
@@ -288,7 +289,9 @@ class _Simulation:
             FinishedJobs(scenario, folder).leave_out(name)
             return self._run()
         if stopped_by is None:
-            if (extended := with_plain_global_model(scenario, folder)) is not None:
+            if (
+                extended := with_plain_global_model(scenario, lambda: read_results(scenario, folder))
+            ) is not None:
                 print(
                     f"{DEFAULT_GLOBAL_MODEL} has lost, so {PLAIN_GLOBAL_MODEL} runs without an outer optimizer, too",
                     file=self._stream,

@@ -54,7 +54,7 @@ def refuse_waiting(scenario: ScenarioConfig) -> None:
 
 def check_graphs(scenario: ScenarioConfig) -> None:
     """Raise as `check_edges` does, for the scenario's topology and for that of each arm."""
-    # Only arms that run as nodes or scripts can be divided into pairs. The others take their links from the scenario's topology.
+    # Only nodes and scripts can be divided into pairs. Other arms take their links from the scenario's topology.
     is_divided = scenario.has_script or (
         scenario.synthetic is None and all(arm.of_kind.module is None for arm in scenario.arms)
     )

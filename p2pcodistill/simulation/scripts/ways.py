@@ -4,18 +4,50 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
-from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.modes import mode_lines
+from p2pcodistill.report.against_alone import against_alone
+from p2pcodistill.report.arms import ArmResult, without_repeated_seeds
+from p2pcodistill.report.modes import compare_modes, mode_lines
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.deploying import node_settings, only_simulated_line
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.named_arms import DEFAULT_GLOBAL_MODEL, PLAIN_GLOBAL_MODEL
 
 _OWN_EXAMPLES = (
     "Each site was evaluated on its own validation examples. If the global model is also meant for the other sites' "
     "distributions, let the script validate on examples of all of them."
 )
+
+
+def is_worse(ranking: Mapping[str, Any] | None, name: str) -> bool:
+    """Whether this arm has diverged, or has ended with a higher mean validation loss than the local-only baseline."""
+    rows = [row for row in ranking["arms"] if row["arm"] == name] if ranking and ranking["alone"] else []
+    return any(row["against_alone"] == "diverged" or (row["gain_ratio"] or 0) < 0 for row in rows)
+
+
+def with_plain_global_model(
+    scenario: ScenarioConfig, read_results: Callable[[], Sequence[ArmResult]]
+) -> ScenarioConfig | None:
+    """The `scenario` with one more arm if its default global model is worse than the baseline; otherwise None. That may be
+    the fault of the outer optimizer, which the user has not chosen."""
+    arms, extra = {arm.name: arm for arm in scenario.arms}, scenario.report.extra_arms
+    if DEFAULT_GLOBAL_MODEL not in arms.keys() & extra or PLAIN_GLOBAL_MODEL in {*arms, *extra}:
+        return None
+    results = without_repeated_seeds(read_results())
+    baseline = next((arm.name for arm in scenario.arms if arm.kind == "alone"), None)
+    if not is_worse(compare_modes(results, baseline, against_alone(results, baseline)), DEFAULT_GLOBAL_MODEL):
+        return None
+    default = arms[DEFAULT_GLOBAL_MODEL]
+    keys = {key: value for key, value in (default.global_model or {}).items() if key != "outer_optimizer"}
+    listed = [*scenario.arms]
+    listed.insert(
+        listed.index(default) + 1,
+        default.model_copy(update={"name": PLAIN_GLOBAL_MODEL, "global_model": keys}),
+    )
+    report = scenario.report.model_copy(update={"extra_arms": (*extra, PLAIN_GLOBAL_MODEL)})
+    return scenario.model_copy(update={"arms": tuple(listed), "report": report})
 
 
 def advice(

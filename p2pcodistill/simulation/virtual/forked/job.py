@@ -25,7 +25,7 @@ from p2pcodistill.simulation.virtual.step_time import StepTimes
 
 
 class ForkedJob:
-    """Runs the `scripts` of `job`, which belongs to the `scenario` in the run folder `folder`, each with a simulated node."""
+    """Runs the `scripts` of `job`, each with a simulated node. `folder` is the run folder of the `scenario`."""
 
     def __init__(self, job: Job, scenario: ScenarioConfig, folder: Path, scripts: JobScripts) -> None:
         self._job, self._scripts = job, scripts

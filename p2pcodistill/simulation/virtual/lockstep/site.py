@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any
 
+from p2pcodistill.assembly.simulation_events import RoundCompleted
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.group.link_messages import (
     EventHappened,
@@ -41,7 +42,7 @@ from p2pcodistill.simulation.virtual.forked.barrier import TimeGrant
 from p2pcodistill.simulation.virtual.forked.cores import Cores, ScriptLaunch
 from p2pcodistill.simulation.virtual.forked.launches import Launches
 from p2pcodistill.simulation.virtual.forked.ranks import START_S
-from p2pcodistill.simulation.virtual.lockstep.messages import Request, Settings, decode_request
+from p2pcodistill.simulation.virtual.lockstep.messages import Mix, Request, Settings, decode_request
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 
 
@@ -124,8 +125,12 @@ class LockstepSite(Participant):
 
     def answer(self, reply: Callable[[], Any]) -> None:
         """Let the script continue from its collective, whose time and traffic have been charged."""
-        self.request, self._script.reply = None, reply
-        self._has_started = self._has_new_traffic = True
+        request, self.request, self._script.reply = self.request, None, reply
+        self._has_started = True
+        if isinstance(request, Mix):
+            event = RoundCompleted(self.num_steps + (request.checksum is not None))
+            self._shared.log(self.now_s, self.name, event)
+            self._has_new_traffic = True
         self._send(RunTotals(self.sent.total(), self.received.total()))
         self._resume(0.0)
 
