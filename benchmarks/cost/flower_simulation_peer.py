@@ -1,8 +1,9 @@
 """Flower's simulation of `many_sites_site`: FedAvg on Ray, with a worker per core and a validation after each round.
 
-    python -m benchmarks.cost.flower_simulation_peer SITES ROUNDS STEPS_PER_ROUND
+    python -m benchmarks.cost.flower_simulation_peer SITES ROUNDS STEPS_PER_ROUND [deterministic]
 
-Each worker keeps the sites that it has built, so that data are not loaded again in every round.
+Each worker keeps the sites that it has built, so that data are not loaded again in every round. A deterministic job
+leaves its initial and its final weights in the working folder, as `initial.npz` and `final.npz`.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import traceback
 from typing import Any
 
+import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -27,7 +29,8 @@ _site = functools.cache(Site)
 
 
 def _loaded(message: Message, context: Context) -> Site:
-    site = _site(int(context.node_config["partition-id"]))
+    is_deterministic = bool(message.content["config"]["is-deterministic"])
+    site = _site(int(context.node_config["partition-id"]), is_deterministic=is_deterministic)
     site.model.load_state_dict(message.content["arrays"].to_torch_state_dict())
     return site
 
@@ -37,7 +40,7 @@ def _train(message: Message, context: Context) -> Message:
     site = _loaded(message, context)
     for _ in range(message.content["config"]["num-steps"]):
         site.step()
-    metrics = MetricRecord({"num-examples": NUM_EXAMPLES})
+    metrics = MetricRecord({"num-examples": site.num_examples})
     return Message(
         RecordDict({"arrays": ArrayRecord(site.model.state_dict()), "metrics": metrics}), reply_to=message
     )
@@ -55,7 +58,7 @@ def _count_replies(replies: list[Any], _weight_key: str) -> MetricRecord:
     return MetricRecord({"replies": len(replies)})
 
 
-def simulate(num_sites: int, num_rounds: int, num_steps: int) -> None:
+def simulate(num_sites: int, num_rounds: int, num_steps: int, *, is_deterministic: bool) -> None:
     """Raises RuntimeError unless every site has trained in every round: Flower only logs the failures of clients."""
     server, replies = ServerApp(), []
 
@@ -64,8 +67,15 @@ def simulate(num_sites: int, num_rounds: int, num_steps: int) -> None:
         strategy = FedAvg(
             min_train_nodes=num_sites, min_available_nodes=num_sites, train_metrics_aggr_fn=_count_replies
         )
-        start = ArrayRecord(Site(0).model.state_dict())
-        result = strategy.start(grid, start, num_rounds, train_config=ConfigRecord({"num-steps": num_steps}))
+        torch.manual_seed(0)  # the default seed of `simulate`
+        start = Site(0).model.state_dict()
+        config = ConfigRecord({"num-steps": num_steps, "is-deterministic": is_deterministic})
+        result = strategy.start(
+            grid, ArrayRecord(start), num_rounds, train_config=config, evaluate_config=config
+        )
+        if is_deterministic:
+            np.savez("initial", **start)
+            np.savez("final", **result.arrays.to_torch_state_dict())
         replies.extend(metrics["replies"] for metrics in result.train_metrics_clientapp.values())
 
     backend = {
@@ -82,7 +92,9 @@ if __name__ == "__main__":
     from benchmarks.cost import flower_simulation_peer
 
     try:
-        flower_simulation_peer.simulate(*map(int, sys.argv[1:]))
+        flower_simulation_peer.simulate(
+            *map(int, sys.argv[1:4]), is_deterministic="deterministic" in sys.argv
+        )
     except RuntimeError:
         traceback.print_exc()
         os._exit(1)  # the server's thread would wait an hour for replies
