@@ -46,6 +46,7 @@ nav:
   - Before you begin:
       - explanations/choosing.md
       - how-to/simulating.md
+      - tutorials/baselines.md
       - how-to/from-flower.md
       - how-to/sizing.md
   - Your own script:

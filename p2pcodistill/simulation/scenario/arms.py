@@ -109,11 +109,10 @@ class ArmConfig(StrictModel):
     faults: tuple[FaultConfig, ...] | None = None
     """Replaces the scenario's `[[faults]]`; `[]`: nothing goes wrong."""
     interval_steps: PositiveInt | None = None
-    """Local steps between two rounds of averaging; none: `codistillation.exchange_interval_steps`. To compare with a
-    global model, set that key in the scenario, since the global model may have another default for it."""
+    """Local steps between two rounds of averaging; none: `codistillation.exchange_interval_steps`, whose default may differ
+    for a global model."""
     precision: Precision | None = None
-    """Precision in which gradients or weights are sent; none: float32. `4-bit` is for weights only: their changes since the
-    last exchange are sent, in codes that take about 3 bits after compression."""
+    """Precision in which gradients or weights are sent; none: float32. `4-bit` codes the changes of weights."""
     weighting: Literal["equal", "size"] | None = None
     """How the sites count in a mean of weights: equally, or by their numbers of training examples; none: equally."""
     proximal_weight: PositiveFloat | None = None
