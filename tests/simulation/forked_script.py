@@ -101,6 +101,7 @@ def train() -> None:
         if "saves" in does and (step % 10 == 9 or codistiller.stop_requested):
             torch.save([model.state_dict(), codistiller.state_dict()], checkpoint)
     codistiller.finish()
+    print("sent", codistiller.metrics()["sent_bytes"])
     Path("threads.txt").write_text(str(torch.get_num_threads()))
 
 

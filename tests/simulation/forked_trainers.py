@@ -1,4 +1,7 @@
-"""A script of `test_forked_scripts.py`: the loop of the library that its argument names."""
+"""A script of `test_forked_scripts.py`: the loop of the library that its first argument names.
+
+With a second one, it accumulates gradients, and sites have 20 or 24 rows, so their epochs end with different updates.
+"""
 
 import sys
 
@@ -11,8 +14,8 @@ from transformers import BertConfig, BertForSequenceClassification, Trainer, Tra
 import p2pcodistill.lightning
 import p2pcodistill.transformers
 
-NUM_STEPS = 24
 site = p2pcodistill.site()
+NUM_STEPS, NUM_ROWS, NUM_PASSES = (6, 20 + 4 * site.number, 2) if sys.argv[2:] else (24, 64, 1)
 torch.manual_seed(site.seed)
 sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
 model = BertForSequenceClassification(BertConfig(vocab_size=8, max_position_embeddings=4, **sizes))
@@ -42,16 +45,26 @@ class Classifier(lightning.LightningModule):
 
 if sys.argv[1] == "lightning":
     lightning.Trainer(
-        max_steps=NUM_STEPS, callbacks=[p2pcodistill.lightning.Codistillation()], logger=False
+        max_steps=NUM_STEPS,
+        callbacks=[p2pcodistill.lightning.Codistillation()],
+        logger=False,
+        accumulate_grad_batches=NUM_PASSES,
     ).fit(
         Classifier(),
-        DataLoader(rows[:64], 4, shuffle=True, num_workers=1, multiprocessing_context="fork"),
+        DataLoader(rows[:NUM_ROWS], 4, shuffle=True, num_workers=1, multiprocessing_context="fork"),
         DataLoader(rows[64:], 32),
     )
 else:
     arguments = TrainingArguments(
-        "out", max_steps=NUM_STEPS, learning_rate=0.01, eval_strategy="steps", eval_steps=12, report_to=[]
+        "out",
+        max_steps=NUM_STEPS,
+        learning_rate=0.01,
+        eval_strategy="steps",
+        eval_steps=12,
+        report_to=[],
+        gradient_accumulation_steps=NUM_PASSES,
+        per_device_train_batch_size=8 // NUM_PASSES,
     )
-    trainer = Trainer(model, arguments, train_dataset=rows[:64], eval_dataset=rows[64:])
+    trainer = Trainer(model, arguments, train_dataset=rows[:NUM_ROWS], eval_dataset=rows[64:])
     p2pcodistill.transformers.codistil(trainer)
     trainer.train()

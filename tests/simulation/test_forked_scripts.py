@@ -187,6 +187,14 @@ def test_running_ahead_saves_meetings_and_keeps_a_lone_site_as_it_is(
     assert run.duration_s("0") == pytest.approx(alone.duration_s("0"))
 
 
+def test_a_global_model_on_a_ring_knows_its_neighbours_and_its_bytes(project: Project) -> None:
+    run = project.run(GLOBAL, [()] * 4, topology="ring")
+    assert run.last("0", "node-started")["neighbours"] == ["1", "3"]
+    printed = re.findall(r"sent (\d+)", (run.folder / "0/group.log").read_text())
+    logged = run.last("0", "traffic-measured")["num_bytes_sent"]
+    assert 0.8 * logged < int(printed[0]) <= logged
+
+
 def test_sites_take_turns_under_a_schedule(project: Project) -> None:
     run = project.run(AVERAGED, [()] * 4, topology="one-peer-exponential")
     assert len({each["teacher"] for each in run.events("0", "weights-averaged")}) == 2
@@ -194,6 +202,11 @@ def test_sites_take_turns_under_a_schedule(project: Project) -> None:
 
 def test_ddp_with_one_rank_trains_as_the_plain_loop_does(project: Project, alone: Run) -> None:
     assert project.run(ALONE, [["ddp"]] * 3).models() == alone.models()
+
+
+def test_ddp_with_one_rank_does_not_undo_the_mean_of_the_gradients(project: Project) -> None:
+    first, second = project.run({"kind": "synchronous"}, [["ddp"], ["compiles"]]).models()
+    assert first == second
 
 
 def test_a_compiled_model_trains_and_is_charged_as_a_plain_one(project: Project, alone: Run) -> None:
@@ -474,4 +487,10 @@ def test_the_trainer_and_lightning_repeat_themselves(tmp_path: Path) -> None:
             first, second = (project.run(arm, [[library]] * 2, num_cores=n) for n in (1, 8))
             assert len(first.models()) == 2 and first.models() == second.models()
             assert len(first.events("0", "frame-fetched")) > 1
+            for baseline in ({"kind": "synchronous"}, {"kind": "fedavg", "interval_steps": 4}):
+                run = project.run(baseline, [[library, "accumulates"]] * 2)
+                assert run.models()[0] == run.models()[1] and not run.events("0", "worker-warned")
+                steps = [each["step"] for each in run.events("0", "round-completed")]
+                assert steps == ([4, 6] if "interval_steps" in baseline else [*range(1, 7)])
+                assert run.last("0", "evaluated")["step"] == 6
     project.originals.release()
