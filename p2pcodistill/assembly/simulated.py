@@ -120,6 +120,8 @@ class SimulatedCodistiller(Codistiller):
         interval_steps = planned_steps / _NUM_TEST_POINTS or max(10, step // 10)
         if step < self._tested_step + interval_steps or step == planned_steps:
             return
+        if self._collaboration.has_mixed(step) is False:  # the point follows the next round
+            return
         model, student = self.context.model, self.context.teachers.student
         # A real site makes no such call, so it takes no time.
         with self._stopwatch.paused(), self.global_weights(), self._in_call():

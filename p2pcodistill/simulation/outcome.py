@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -15,15 +17,22 @@ from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.statistics import hub_of
-from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms, with_like_losses
+from p2pcodistill.errors import ConfigError, GroupError, RunFolderError
+from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms, with_like_losses, without_dropouts
 from p2pcodistill.report.graphs import graph_lines
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
+from p2pcodistill.report.metric_order import (
+    VAL_LOSS,
+    ScriptMetric,
+    find_metric,
+    other_order_lines,
+    unknown_metric_line,
+)
 from p2pcodistill.report.model_files import file_lines
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.notes import convergence_of_arms
-from p2pcodistill.report.ranking_text import ranking_table
+from p2pcodistill.report.ranking_text import no_recommendation_lines, ranking_table
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
 from p2pcodistill.report.summary import Summary, ranking_of, summarise
@@ -70,7 +79,8 @@ def report(
     is written last, and only if all jobs have finished.
 
     Raises GroupError if a site that no fault removed has not finished training, and RunFolderError if there is nothing to
-    report yet or the run has another format.
+    report yet or the run has another format. Without `is_partial`, an unknown `report.metric` raises ConfigError
+    once all is written.
     """
     out = out or folder
     if scenario.synthetic is not None:
@@ -87,6 +97,14 @@ def report(
     arms = evaluated(scenario, results, folder)
     missing, trials = unfinished(scenario, results), describe_choice(folder)
     remarks = [*describe_changes(folder), *_describe_burn_ins(scenario), *duplicate_notes(scenario)]
+    asked = scenario.report.metric
+    order, unknown = find_metric(asked, arms) if asked else None, []
+    if asked and order is None:
+        unknown.append(
+            unknown_metric_line(
+                asked, arms, shlex.join(["p2pcodistill", "simulate", "--resume", str(folder)])
+            )
+        )
     summary = summarise(
         scenario.name,
         arms,
@@ -97,6 +115,7 @@ def report(
         has_script=scenario.has_script,
         extra_arms=scenario.report.extra_arms,
         graphs=_hubs_of(scenario) if scenario.report.compares_graphs else None,
+        order=order,
         is_complete=not missing,
         is_virtual=scenario.mode == "virtual",
     )
@@ -107,8 +126,10 @@ def report(
     else:
         warnings = _warnings_of_ranks(arms)
     best = [] if missing else _recommend(scenario, summary, arms, out)
+    other_order = other_order_lines(ranking) if ranking and not (missing or asked) else []
     summary["notes"] = [
         *best,
+        *other_order,
         *warnings,
         *unfinished(scenario, [arm for arm in results if arm not in arms]),
         *remarks,
@@ -124,7 +145,9 @@ def report(
         summary["cross_site"] = {name: models.as_json() for name, models in by_arm.items()}
     means = ", as means over the seeds" if len(scenario.seeds) > 1 else ""
     # Without cross-site tests, the tables of verdicts have the same metrics.
-    crossed = by_arm if scenario.cross_site or not summary.get("against_alone") else {}
+    crossed = (
+        by_arm if scenario.cross_site or not (summary.get("against_alone") or "modes" in summary) else {}
+    )
     model_tables = {f"Test metrics of the arm {name}{means}": models for name, models in crossed.items()}
     written = write_tables(by_arm, "arm", out)
     write_summary(summary, out)
@@ -134,7 +157,7 @@ def report(
         summary=summary,
         arms=arms,
         plot_folder=out,
-        curves=_script_curves(scenario, arms, advised) if scenario.has_script else {},
+        curves=_script_curves(scenario, arms, advised, order) if scenario.has_script else {},
         comparison=section,
         model_tables=model_tables,
         configuration_text=(folder / SCENARIO_FILE).read_text(encoding="utf-8"),
@@ -148,6 +171,7 @@ def report(
         facts = [
             *([scenario.report.paper] if scenario.report.paper else []),
             *(graph_lines(graphs) if graphs else []),
+            *other_order,
             f"seeds {', '.join(map(str, scenario.seeds))}; {summary['num_steps']} steps",
             *warnings,
             *_describe_costs(folder, codistilled, summary),
@@ -168,13 +192,18 @@ def report(
         shown, told = screen_of_arms(scenario, summary, comparison, is_complete=not missing)
     tables += shown
     saved = _saved_lines(scenario, folder, advised) if scenario.has_script else []
-    notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
+    notes = [*missing, *remarks, *told, *best, *other_order, *convergence_of_arms(arms), *saved, *written]
+    notes += unknown if is_partial else ()
     tell(tables, notes, out, stream, warnings=warnings, last_line=more_seeds_line(scenario, summary, folder))
+    if unknown and not is_partial:
+        raise ConfigError(*unknown)
 
 
 def _recommend(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult], out: Path) -> list[str]:
     """What to run at real sites, with its graph saved in `out`: the recommended graph or mode, or the only arm."""
     remove_saved_graph(out)
+    if "modes" in summary and (lines := no_recommendation_lines(summary["modes"])):
+        return lines
     with_graph = {arm.name: arm for arm in scenario.arms if arm.has_graph}
     if "graphs" in summary:
         name = summary["graphs"]["cheapest"]
@@ -230,13 +259,14 @@ def _compare(
     wanted = scenario.report
     if not (scenario.claims or wanted.curves or wanted.metrics or wanted.bars or baseline is not None):
         return None
+    arms = without_dropouts(arms) if scenario.has_script else arms
     figures = arm_figures(arms, {(job.arm.name, job.seed): folder / job.run for job in make_jobs(scenario)})
     if baseline is not None and baseline not in figures:
         raise RunFolderError(
             f"{folder} has no arm {baseline!r} to compare with: choose one of {', '.join(figures)}"
         )
     if baseline is None and wanted.compares_graphs:
-        lone = next(arm.name for arm in scenario.arms if arm.kind == "alone")
+        lone = next((arm.name for arm in scenario.arms if arm.kind == "alone"), None)
         baseline = lone if lone in figures else None
     num_seeds = len(scenario.seeds)
     return compare(figures, scenario.claims, baseline=baseline, num_seeds=num_seeds, measures=wanted.bars)
@@ -263,20 +293,29 @@ def _draw(
 
 
 def _script_curves(
-    scenario: ScenarioConfig, arms: Sequence[ArmResult], winner: str | None
+    scenario: ScenarioConfig, arms: Sequence[ArmResult], winner: str | None, metric: ScriptMetric | None
 ) -> dict[str, Plot]:
-    """The mean validation loss of each arm over steps, time and bytes."""
+    """The mean of any `metric` and of the validation loss of each arm, over steps, time and bytes; the former also over
+    rounds."""
     from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES
     from p2pcodistill.simulation.report.comparison_html import draw_curves
 
-    return draw_curves(
-        {name: arm.without_startup() for name, arm in arm_figures(arms, {}).items()},
-        [(None, axis) for axis in CURVE_AXES],
+    draw = partial(
+        draw_curves,
         loss_unit=LOGGED_UNIT,
         hubs=_hubs_of(scenario),
         is_virtual=scenario.mode == "virtual",
         winner=winner,
     )
+    figures = arm_figures(without_dropouts(arms), {})
+    losses = {name: arm.without_startup() for name, arm in figures.items()}
+    if metric is None or metric == ScriptMetric(VAL_LOSS, is_test=False):
+        return draw(losses, [*CURVE_AXES, "rounds"] if metric else CURVE_AXES)
+    scores = {
+        name: arm.of_metric(metric.name, is_test=metric.is_test).without_startup()
+        for name, arm in figures.items()
+    }
+    return draw(scores, ["rounds", *CURVE_AXES], metric=metric) | draw(losses, CURVE_AXES)
 
 
 def _describe_burn_ins(scenario: ScenarioConfig) -> list[str]:

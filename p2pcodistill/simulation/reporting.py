@@ -29,6 +29,9 @@ COMPARISON_NAME = "comparison"
 """Name of the folder for a comparison, next to the first run."""
 _PICTURES = (
     "*-over-steps*",
+    "*-over-rounds.*",
+    "*-over-seconds.*",
+    "*-over-bytes.*",
     "loss-over-*",
     "final-loss.*",
     "churn.*",

@@ -128,6 +128,11 @@ def add_simulate(commands: Commands) -> None:
         "--seeds", metavar="SEED", nargs="+", type=int, help="run every arm once with each seed"
     )
     simulate.add_argument(
+        "--metric",
+        metavar="NAME",
+        help="order the table by this metric of your script's test= or log(), and plot it (default: the validation loss)",
+    )
+    simulate.add_argument(
         "--resume",
         metavar="RUN",
         type=Path,
@@ -220,6 +225,9 @@ def _simulate(options: argparse.Namespace) -> int:
     options.arguments = [*(options.arguments or ()), *(options.later_arguments or ())] or None
     _take_file_from_graphs(options)
     require_file_first(options.file, options.data, options.topology)
+    of_metric = (
+        [] if options.metric is None else [f"report.metric={json.dumps(options.metric, ensure_ascii=False)}"]
+    )
     if options.resume is not None and options.namespaces:
         raise ConfigError("--resume keeps the network with which the run was started: leave out --namespaces")
     if options.resume is not None and not _given(options, "file", "script", "module"):
@@ -229,7 +237,13 @@ def _simulate(options: argparse.Namespace) -> int:
                     f"--resume continues the scenario in the run folder: leave out {_flag(name)}, or to correct the run, "
                     "add --resume to its whole command"
                 )
-        return resume(options.resume, run_root=options.runs, stream=sys.stdout, seeds=options.seeds or ())
+        return resume(
+            options.resume,
+            run_root=options.runs,
+            stream=sys.stdout,
+            seeds=options.seeds or (),
+            overrides=of_metric,
+        )
     site_file = _take_site_file(options)
     if site_file is None and options.file is None and not _given(options, "script", "module"):
         raise ConfigError("simulate needs a scenario: pass FILE, or --resume RUN to continue one")
@@ -257,7 +271,7 @@ def _simulate(options: argparse.Namespace) -> int:
         corrects=options.resume,
         graphs=[*map(_located, options.topology or ())],
         data=options.data or (),
-        overrides=[*overrides, *options.set],
+        overrides=[*overrides, *of_metric, *options.set],
         run_root=options.runs,
         stream=sys.stdout,
         real_nodes=options.real_nodes,

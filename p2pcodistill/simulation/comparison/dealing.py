@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from p2pcodistill.assembly.partition import dirichlet_partition
 from p2pcodistill.errors import ConfigError, DataError
 
 Row: TypeAlias = dict[str, Any]
@@ -18,7 +19,6 @@ MIN_SITE_UNITS = 10
 MAX_VALIDATION_ROWS = 256
 """Of all sites together. They only serve the learning curves, so more would be lost to training for nothing."""
 _TEST_SHARE, _VALIDATION_SHARE = 0.2, 0.1
-_MAX_DRAWS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,23 +106,12 @@ def _by_sizes(units: Sequence[Unit], sizes: Sequence[int]) -> list[list[Unit]]:
 def _by_dirichlet(
     units: Sequence[Unit], num_sites: int, alpha: float, random: np.random.Generator
 ) -> list[list[Unit]]:
-    """Each label is shared out by a draw of its own (Hsu et al. 2019). Draws again if a site gets next to nothing."""
-    by_label: dict[str, list[Unit]] = defaultdict(list)
-    for unit in units:
-        by_label[unit.label].append(unit)
-    for _ in range(_MAX_DRAWS):
-        parts: list[list[Unit]] = [[] for _ in range(num_sites)]
-        for _, of_label in sorted(by_label.items()):
-            ends = (
-                (random.dirichlet([alpha] * num_sites).cumsum() * len(of_label)).round().astype(int).tolist()
-            )
-            for part, start, end in zip(parts, [0, *ends], ends, strict=False):
-                part += of_label[start:end]
-        if min(map(len, parts)) >= MIN_SITE_UNITS:
-            return [[part[index] for index in random.permutation(len(part))] for part in parts]
-    raise ConfigError(
-        f"no draw gave every site {MIN_SITE_UNITS} rows: take fewer --sites, or a larger --dirichlet"
-    )
+    parts = dirichlet_partition([unit.label for unit in units], num_sites, alpha, random, MIN_SITE_UNITS)
+    if parts is None:
+        raise ConfigError(
+            f"no draw gave every site {MIN_SITE_UNITS} rows: take fewer --sites, or a larger --dirichlet"
+        )
+    return [[units[index] for index in part] for part in parts]
 
 
 def _split(name: str, units: Sequence[Unit], validation_share: float, *, keeps_test: bool) -> SitePartition:

@@ -26,6 +26,7 @@ from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
 from p2pcodistill.own_model.own_training import own_steps
+from p2pcodistill.report.main_metric import is_higher_better
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs
@@ -39,7 +40,6 @@ from p2pcodistill.training.trainer.model_file import saved_as
 
 _COLUMN = re.compile(r"(?<!\w)'[^']+'(?!\w)")
 _LOSSES = ("log_loss", "loss")
-_LOWER_IS_BETTER = ("loss", "error", "rmse", "mae", "perplexity", "deviance")
 OWN_ARM = "own-model"
 _MIN_VALIDATION_ROWS = 8
 _LOGGER = logging.getLogger("p2pcodistill")
@@ -206,7 +206,7 @@ def _table(
 
 def _wins(metric: str, table: Mapping[str, Mapping[str, Sequence[float]]]) -> str:
     """At how many sites the own model is ahead, in the mean over the seeds; empty if no site has both figures."""
-    sign = -1 if metric.endswith(_LOWER_IS_BETTER) else 1
+    sign = -1 if is_higher_better(metric) is False else 1
     leads = [
         sign * (statistics.fmean(by_arm[OWN_ARM]) - statistics.fmean(by_arm["alone"]))
         for row, by_arm in table.items()

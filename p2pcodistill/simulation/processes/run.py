@@ -187,19 +187,23 @@ def resume(
     run_root: Path,
     stream: TextIO,
     seeds: Sequence[int] = (),
+    overrides: Sequence[str] = (),
     node_command: Sequence[str] = NODE_COMMAND,
 ) -> int:
     """Resume the simulation in the run folder `run`; see `simulate`.
 
     `latest` is the newest one in `run_root`. Finished jobs are not run again; if all have finished, only the report is
     written again. If the folder's scenario was edited, the arms that this has changed begin anew, and if a script's code
-    was, all of them. `seeds` replace the scenario's. Raises RunFolderError if `run` is not such a folder, or is in use.
+    was, all of them. `seeds` and the assignments in `overrides` replace the scenario's keys. Raises RunFolderError if `run`
+    is not such a folder, or is in use.
     """
     folder = find_run_folder(run, run_root)
     with lock_folder(folder, "simulation"):
         read_setup(folder)  # which refuses a folder of another format before its scenario is read
-        if seeds or is_edited(folder):
-            scenario = load_scenario(folder / SCENARIO_FILE, [f"seeds={[*seeds]}"] if seeds else [])
+        if seeds or overrides or is_edited(folder):
+            scenario = load_scenario(
+                folder / SCENARIO_FILE, [*[f"seeds={[*seeds]}"] * bool(seeds), *overrides]
+            )
             _correct(scenario, _checked(scenario, folder.parent), folder, "", is_own_file=True)
         _announce(load_scenario(folder / SCENARIO_FILE), stream)
         return _Simulation(folder, stream, node_command).go_on()

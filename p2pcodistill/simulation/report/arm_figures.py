@@ -80,6 +80,17 @@ class ArmFigures:
             histories=histories,
         )
 
+    def of_metric(self, name: str, *, is_test: bool = False) -> ArmFigures:
+        """The same with a point wherever this metric was measured, with or without a loss."""
+        curves = {
+            seed: mean_curve(
+                [history.of_metric(name, is_test=is_test) for history in of.values()],
+                is_joint=self.kind == "codistilled",
+            )
+            for seed, of in self.histories.items()
+        }
+        return replace(self, curves=curves or self.curves)
+
     def without_startup(self) -> ArmFigures:
         """The same with seconds from the first step. Real nodes take long, and unequally long, to start."""
         curves = {}

@@ -27,16 +27,22 @@ from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.comparison import with_spread
 from p2pcodistill.simulation.report.verdicts import Spread
 
-CurveAxis: TypeAlias = Literal["steps", "seconds", "bytes"]
+CurveAxis: TypeAlias = Literal["steps", "rounds", "seconds", "bytes"]
 CURVE_AXES: tuple[CurveAxis, ...] = ("steps", "seconds", "bytes")
 _LINE_POINTS = 13.5
 """Between the labels of two lines."""
 _LINES = ("-", (0, (4, 2)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)))
 _LINE_MARKS = ("", "– –  ", "·····  ", "– · –  ")
 """Tells the label of a line from others in the same colour."""
+_MAX_LINEAR_RATIO = 5
+"""Of the rounds of two arms. Synchronous SGD has a round at every step."""
 _MIN_BAR_SHARE = 0.3
 """Bars must differ by at least this share of the longest one, or dots are drawn instead."""
-_LABELS = {"steps": "steps per site", "bytes": "bytes sent by all sites"}
+_LABELS = {
+    "steps": "steps per site",
+    "rounds": "communication rounds per site",
+    "bytes": "bytes sent by all sites",
+}
 _CLOCKS = {
     True: ("simulated time", "simulated seconds"),
     False: ("wall-clock time", "seconds on this machine"),
@@ -92,6 +98,7 @@ def loss_curves(
     *,
     loss_unit: str,
     metric: str | None = None,
+    metric_label: str | None = None,
     looks: Mapping[str, Look] | None = None,
     hubs: Mapping[str, str | None] | None = None,
     is_virtual: bool | None = None,
@@ -110,7 +117,8 @@ def loss_curves(
         return None
     largest = max(amounts_taken)
     totals = [line[-1].amount for line in means.values() if line and line[-1].amount > 0]
-    smallest = EARLY_SHARE * min(totals) if axis == "bytes" else 0.0
+    is_logarithmic = axis == "bytes" or (axis == "rounds" and largest > _MAX_LINEAR_RATIO * min(totals))
+    smallest = EARLY_SHARE * min(totals) if is_logarithmic else 0.0
     looks = looks or looks_of_arms(list(arms))
     with style():
         figure, (axes,) = new_figure(9.0, max(4.9, 0.7 + len(means) * _LINE_POINTS / 72 / PANEL_SHARE))
@@ -123,7 +131,7 @@ def loss_curves(
                 line = [line[-1]._replace(amount=amount, follows_gap=False) for amount in (smallest, largest)]
             else:
                 axes.scatter(line[-1].amount, line[-1].mean, s=22, color=colour, zorder=4, clip_on=False)
-            _draw_line(axes, [point for point in line if axis != "bytes" or point.amount > 0], looks[name])
+            _draw_line(axes, [point for point in line if not is_logarithmic or point.amount > 0], looks[name])
             mark = _LINE_MARKS[_LINES.index(shape)]
             is_whole = all(map(math.isfinite, arms[name].final(value).values()))
             last = f"{line[-1].mean:.3f}" if is_whole else _why_no_figure(arms[name])
@@ -134,16 +142,16 @@ def loss_curves(
         axes.set_xlabel(axis_label)
         if any(point.follows_gap for line in means.values() for point in line[1:]):
             axes.set_title("faint: too few evaluations to tell", loc="right", fontsize=9, fontweight="normal")
-        name = "held-out loss" if metric is None else metric_in_words(metric)
+        name = "held-out loss" if metric is None else metric_label or metric_in_words(metric)
         axes.set_ylabel(f"{name} ({loss_unit})" if metric is None else name)
         axes.set_title(f"{name[:1].upper()}{name[1:]} over {over}")
-        if axis == "bytes":
+        if is_logarithmic:
             axes.set_xscale("log")
             axes.xaxis.set_major_locator(LogLocator(subs=_ticks_of_a_decade(largest / smallest)))
-            axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
+            axes.xaxis.set_major_formatter(EngFormatter(unit="B") if axis == "bytes" else "{x:g}")
             axes.xaxis.set_minor_formatter(NullFormatter())
         else:
-            axes.xaxis.set_major_locator(MaxNLocator(nbins=8, steps=[1, 2, 5, 10], integer=axis == "steps"))
+            axes.xaxis.set_major_locator(MaxNLocator(nbins=8, steps=[1, 2, 5, 10], integer=axis != "seconds"))
         axes.set_xlim(smallest, largest)
         label_ends(axes, ends, height_points=PANEL_SHARE * 72 * figure.get_figheight())
         return figure

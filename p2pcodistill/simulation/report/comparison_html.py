@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pcodistill.report.html.figures import save_png
 from p2pcodistill.report.html.plots import Plot, render_plots
+from p2pcodistill.report.metric_order import ScriptMetric
 from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.claim_config import MeasureName
 from p2pcodistill.simulation.report.comparison import (
@@ -24,6 +27,7 @@ from p2pcodistill.simulation.report.comparison_figures import (
     loss_curves,
 )
 
+_MAX_STEM_CHARS = 50
 _UNITS: dict[MeasureName, tuple[str, str]] = {
     "final-loss": ("Held-out loss in the end", ""),
     "churn": ("Churn between retrains", "mean difference of predictions"),
@@ -34,29 +38,37 @@ _UNITS: dict[MeasureName, tuple[str, str]] = {
 
 def draw_curves(
     arms: Mapping[str, ArmFigures],
-    curves: Sequence[tuple[str | None, CurveAxis]],
+    curves: Sequence[CurveAxis],
     *,
+    metric: ScriptMetric | None = None,
     loss_unit: str,
     looks: Mapping[str, Look] | None = None,
     hubs: Mapping[str, str | None] | None = None,
     is_virtual: bool | None = None,
     winner: str | None = None,
 ) -> dict[str, Plot]:
-    """A plot for each metric (None: the loss) and axis in `curves` that has something to show; see `loss_curves`."""
-    drawn = {}
-    for metric, axis in curves:
+    """A plot of the `metric`, or the loss, for each axis in `curves` that has something to show; see `loss_curves`.
+
+    The `arms` need the curves of that metric (see `ArmFigures.of_metric`).
+    """
+    name, drawn = metric.name if metric else None, {}
+    stem = re.sub(r"[^\w-]+", "-", name)[:_MAX_STEM_CHARS] if name else "loss"
+    if metric and stem == "loss":  # which are the files of the validation loss
+        stem = "test-loss" if metric.is_test else "logged-loss"
+    for axis in curves:
         figure = loss_curves(
             arms,
             axis,
             loss_unit=loss_unit,
-            metric=metric,
+            metric=name,
+            metric_label=metric.in_words if metric else None,
             looks=looks,
             hubs=hubs,
             is_virtual=is_virtual,
             winner=winner,
         )
         if figure:
-            drawn[f"{metric or 'loss'}-over-{axis}"] = Plot(figure, curve_numbers(arms, axis, metric))
+            drawn[f"{stem}-over-{axis}"] = Plot(figure, curve_numbers(arms, axis, name))
     return drawn
 
 
@@ -72,11 +84,12 @@ def draw_comparison(
 ) -> dict[str, Plot]:
     """Curves over each axis and bars of what was measured, by name. Plots with nothing to show are left out."""
     looks = looks or looks_of_arms(list(comparison.arms))
-    wanted: list[tuple[str | None, CurveAxis]] = [(metric, "steps") for metric in metrics]
-    wanted += [(None, axis) for axis in curves]
-    drawn = draw_curves(
-        comparison.arms, wanted, loss_unit=loss_unit, looks=looks, hubs=hubs, is_virtual=is_virtual
-    )
+    draw = partial(draw_curves, loss_unit=loss_unit, looks=looks, hubs=hubs, is_virtual=is_virtual)
+    drawn: dict[str, Plot] = {}
+    for metric in metrics:
+        arms = {name: arm.of_metric(metric) for name, arm in comparison.arms.items()}
+        drawn |= draw(arms, ["steps"], metric=ScriptMetric(metric, is_test=False))
+    drawn |= draw(comparison.arms, curves)
     for measure, spreads in comparison.measured.items():
         if spreads:
             title, unit = _UNITS[measure]

@@ -12,7 +12,7 @@ from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.report.graphs import graph_lines
 from p2pcodistill.report.ranking import has_clear_gain, has_gain
-from p2pcodistill.report.ranking_text import ranking_table
+from p2pcodistill.report.ranking_text import adds_to_verdicts, ranking_table
 from p2pcodistill.report.significance import NUM_SEEDS, TOO_FEW_SEEDS
 from p2pcodistill.report.story import harmed_sites, story
 from p2pcodistill.report.summary import Summary, ranking_of
@@ -34,13 +34,16 @@ def screen_of_arms(
     tables: list[RenderableType] = []
     entries = headline_entries(summary) if summary.get("against_alone") else []
     is_long = len(scenario.sites) > MAX_LISTED_SITES
-    if comparison is not None:
+    modes = summary.get("modes")
+    if modes and scenario.report.compares_graphs and not scenario.claims:
+        pass  # the ranking has all arms
+    elif comparison is not None:
         tables += [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
-    elif not entries or (scenario.links and not is_long):
+    elif not (entries or modes) or (scenario.links and not is_long):
         tables.append(table(summary, follows_story=bool(lines)))
-    num_modes = len(summary["modes"]["arms"]) if "modes" in summary else 0
-    if num_modes > 1 or (num_modes and is_long):
-        tables.append(ranking_table(summary["modes"]))
+    num_modes = len(modes["arms"]) if modes else 0
+    if modes and (is_long or adds_to_verdicts(modes)):
+        tables.append(ranking_table(modes))
     if entries and num_modes <= 1:
         max_rows = MAX_LISTED_SITES // 2 if is_long else None
         tables.append(verdict_table(entries, max_rows=max_rows, is_virtual=summary["is_virtual"]))

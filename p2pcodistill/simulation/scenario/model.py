@@ -386,6 +386,10 @@ class ScenarioConfig(StrictModel):
             raise ConfigError(
                 "report.compares_graphs needs an arm with a topology, and one of the kind alone: add them, or remove it"
             )
+        if self.report.metric is not None and not self.has_script:
+            raise ConfigError(
+                "--metric (report.metric) is for a script: for a built-in task, set report.metrics"
+            )
         num_models = {
             arm.name: 1 if arm.of_kind.sites == "one" and not self.has_script else len(self.sites_of(arm))
             for arm in self.arms

@@ -95,6 +95,9 @@ class ReportConfig(StrictModel):
     """Plot the held-out losses of all arms over each of these, as means over sites and seeds."""
     metrics: tuple[Annotated[str, Field(pattern="^[a-z][a-z0-9_]*$")], ...] = ()
     """Metrics of evaluations, such as `accuracy` and `teacher_distance`, that are also plotted over steps."""
+    metric: str | None = Field(default=None, min_length=1)
+    """For a script: order the table by this metric of `test=` or `log`, and plot it over steps, rounds, time and bytes.
+    `--metric` sets this."""
     bars: tuple[Literal["final-loss", "churn", "calibration-error", "diversity"], ...] = ()
     """Measures that are shown as a bar for each arm."""
     compares_graphs: bool = False

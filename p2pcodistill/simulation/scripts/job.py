@@ -25,6 +25,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import GroupError
 from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.metric_order import may_be_tested
 from p2pcodistill.report.part import obstacles_of
 from p2pcodistill.report.script_result import OLD_FILES, refusal_in, require_result
 from p2pcodistill.simulation.faults import joiners
@@ -84,6 +85,7 @@ class ScriptJob:
         simulation = Simulation(
             start_file=self._start_file,
             members=self._scenario.site_names,
+            has_test_curve=may_be_tested(self._scenario.report.metric),
             **budget_shares(self._scenario, self._job.arm),
         )
         variables = {

@@ -78,7 +78,9 @@ class WorkMeter:
             self._of_update = _Work()
 
     def _is_counting(self) -> bool:
-        return not torch.compiler.is_compiling() and threading.get_ident() == self._thread and not is_traced()
+        if torch.compiler.is_compiling() or self._stopwatch.is_paused:
+            return False
+        return threading.get_ident() == self._thread and not is_traced()
 
     def _before_call(self, _module: nn.Module, _arguments: Any) -> None:
         if self._is_counting():
