@@ -36,7 +36,7 @@ _NEAREST_MODES = {
 
 
 class Deployment:
-    """Real nodes for this `arm`, which has a graph. Saves that graph in `folder`."""
+    """Real nodes for this `arm`, which has a graph and is codistilled. Saves that graph in `folder`."""
 
     def __init__(self, scenario: ScenarioConfig, arm: ArmConfig, folder: Path) -> None:
         self._scenario, self._arm = scenario, arm
@@ -90,8 +90,6 @@ class Deployment:
     def lines(self) -> list[str]:
         """The `graph_lines`, and the flags that run the arm."""
         scenario, arm = self._scenario, self._arm
-        if arm.kind != "codistilled":
-            return [*self.graph_lines(), only_simulated_line(arm)]
         flags, tables = node_settings(scenario, arm, self.graph_flags)
         for table, keys in tables.items():
             flags += [word for key, value in keys.items() for word in _assignment(f"{table}.{key}", value)]
@@ -103,9 +101,12 @@ class Deployment:
                 flags += _assignment("training.initialisation_seed", training.initialisation_seed)
             own = f"[task] and [training], as in {arm.name}-seed{seed}/nodes/"
         flags += ["--", *arm.script_arguments] if arm.script_arguments else []
+        preparation = f"give each node its name, its peers and its {own}"
+        if flags and not flags[0].startswith("-"):
+            preparation = f"give each site a file like {flags[0]}, with its own name, peers and script"
         return [
             *self.graph_lines(),
-            f"To run {arm.name} at real sites, give each node its name, its peers and its {own}, and:",
+            f"To run {arm.name} at real sites, {preparation}, and:",
             f"  {shlex.join(['p2pcodistill', 'node', *flags])}",
         ]
 
@@ -116,6 +117,11 @@ def only_simulated_line(arm: ArmConfig) -> str:
         f" The nearest training mode is {_NEAREST_MODES[arm.kind]}." if arm.kind in _NEAREST_MODES else ""
     )
     return f"Real nodes cannot run {arm.name}: its kind {arm.kind} only exists in simulations.{nearest}"
+
+
+def worse_line(name: str) -> str:
+    """What to say of an arm that has lost against the baseline, in place of flags."""
+    return f"In the mean, {name} was worse than the local-only baseline, so no deployment is suggested."
 
 
 def node_settings(

@@ -38,7 +38,7 @@ from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_su
 from p2pcodistill.report.summary import Summary, ranking_of, summarise
 from p2pcodistill.report.table import table
 from p2pcodistill.report.verdict_text import MAX_LISTED_SITES, sites_in_words
-from p2pcodistill.simulation.deploying import Deployment, remove_saved_graph
+from p2pcodistill.simulation.deploying import Deployment, only_simulated_line, remove_saved_graph, worse_line
 from p2pcodistill.simulation.files import NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.finished import total_duration_s
 from p2pcodistill.simulation.jobs import Job, make_jobs
@@ -47,6 +47,7 @@ from p2pcodistill.simulation.processes.job_run import expected_to_finish, failur
 from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import ArmComparison, compare, markdown
 from p2pcodistill.simulation.report.screen import more_seeds_line, screen_of_arms, screen_of_graphs
+from p2pcodistill.simulation.report.stalls import stall_lines
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
 from p2pcodistill.simulation.run_record import describe_changes, read_run_record
 from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -54,7 +55,7 @@ from p2pcodistill.simulation.scenario.duplicates import duplicate_notes
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
-from p2pcodistill.simulation.scripts.ways import advice
+from p2pcodistill.simulation.scripts.ways import advice, is_worse
 from p2pcodistill.simulation.scripts.written import written_files
 from p2pcodistill.simulation.search import describe_choice
 
@@ -97,6 +98,7 @@ def report(
     arms = evaluated(scenario, results, folder)
     missing, trials = unfinished(scenario, results), describe_choice(folder)
     remarks = [*describe_changes(folder), *_describe_burn_ins(scenario), *duplicate_notes(scenario)]
+    remarks += stall_lines(arms)
     asked = scenario.report.metric
     order, unknown = find_metric(asked, arms) if asked else None, []
     if asked and order is None:
@@ -204,22 +206,37 @@ def _recommend(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmRes
     remove_saved_graph(out)
     if "modes" in summary and (lines := no_recommendation_lines(summary["modes"])):
         return lines
-    with_graph = {arm.name: arm for arm in scenario.arms if arm.has_graph}
+    by_name = {arm.name: arm for arm in scenario.arms}
+
+    def deployment_lines(arm: ArmConfig) -> list[str]:
+        if arm.kind != "codistilled":
+            return [only_simulated_line(arm)]
+        return (
+            [worse_line(arm.name)] if _is_worse(summary, arm.name) else Deployment(scenario, arm, out).lines()
+        )
+
     if "graphs" in summary:
         name = summary["graphs"]["cheapest"]
-        return [] if name is None else Deployment(scenario, with_graph[name], out).lines()
-    if len(with_graph) == 1 and not scenario.report.extra_arms:
-        (arm,) = with_graph.values()
+        return [] if name is None else deployment_lines(by_name[name])
+    candidates = [arm for arm in scenario.arms if arm.has_graph or scenario.is_lockstep(arm)]
+    if len(candidates) == 1 and not scenario.report.extra_arms:
+        (arm,) = candidates
         has_choice = scenario.has_script or (arm.kind == "codistilled" and len(scenario.sites_of(arm)) > 2)
-        return [
-            *advice(scenario, summary, arms),
-            *(Deployment(scenario, arm, out).lines() if has_choice else ()),
-        ]
-    if (name := summary.get("best_way")) not in with_graph:
+        return [*advice(scenario, summary, arms), *(deployment_lines(arm) if has_choice else ())]
+    best = by_name.get(summary.get("best_way") or "")
+    if best is None or best.kind != "codistilled" or _is_worse(summary, best.name):
         return advice(scenario, summary, arms)
-    deployment = Deployment(scenario, with_graph[name], out)
+    deployment = Deployment(scenario, best, out)
     flags = deployment.graph_flags
     return [*advice(scenario, summary, arms, flags), *(deployment.graph_lines() if flags else ())]
+
+
+def _is_worse(summary: Summary, name: str) -> bool:
+    """Whether this arm has lost against the baseline. Without a ranking, it is the arm of the headline."""
+    if (ranking := ranking_of(summary)) is not None:
+        return is_worse(ranking, name)
+    together, alone = (summary["final_val_loss"][kind] for kind in ("codistilled", "alone"))
+    return None not in (together, alone) and together > alone
 
 
 def _hubs_of(scenario: ScenarioConfig) -> dict[str, str | None]:

@@ -302,7 +302,9 @@ def _models(summary: Summary) -> str:
 
 def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Plot | Figure | None]:
     """By the names of their files."""
-    if "against_alone" in summary and (ranking := ranking_of(summary)):  # the other arms are among the `curves`
+    if "against_alone" in summary and (
+        ranking := ranking_of(summary)
+    ):  # the other arms are among the `curves`
         names = {*summary["compared_arms"].values()}
         if "codistilled" not in summary["compared_arms"]:
             names.add(ranking["cheapest"] or ranking["best"])

@@ -11,7 +11,7 @@ from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult, without_repeated_seeds
 from p2pcodistill.report.modes import compare_modes, mode_lines
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.simulation.deploying import node_settings, only_simulated_line
+from p2pcodistill.simulation.deploying import node_settings, only_simulated_line, worse_line
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.named_arms import DEFAULT_GLOBAL_MODEL, PLAIN_GLOBAL_MODEL
 
@@ -65,10 +65,12 @@ def advice(
     if (ranking := summary.get("modes")) is None:
         return lines
     lines += mode_lines(ranking)
-    if ranking["cheapest"] is not None:
+    if is_worse(ranking, ranking["cheapest"]):  # it may be better at one site
+        lines.append(worse_line(ranking["cheapest"]))
+    elif ranking["cheapest"] is not None:
         lines += _selection(scenario, ranking["cheapest"], arms, graph_flags)
     elif ranking["best"] is not None and not (with_global_model or left_out):
-        lines.append("A global model was not tried: add --global-model for that.")
+        lines.append("A global model was not tried: choose it with --global-model, or in --arms.")
     return lines
 
 
