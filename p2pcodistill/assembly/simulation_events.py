@@ -26,7 +26,7 @@ class FaultInjected(Event, name="fault-injected"):
 
 
 class RoundCompleted(Event, name="round-completed"):
-    """In a lockstep arm of a script, the site has mixed its weights after `step` updates, or the gradients for that update."""
+    """In a lockstep arm, the site has mixed its weights after `step` updates, or the gradients for that update."""
 
     step: int
 

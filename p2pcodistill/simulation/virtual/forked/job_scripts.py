@@ -27,7 +27,7 @@ from p2pcodistill.simulation.virtual.logs import VirtualLogs
 
 
 class JobScripts:
-    """The scripts of `job`, which belongs to the `scenario` in the run folder `folder`. `places` has each machine's files."""
+    """The scripts of `job`, of the `scenario` in the run folder `folder`. `places` has each machine's files."""
 
     def __init__(
         self,

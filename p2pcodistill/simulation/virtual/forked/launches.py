@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
@@ -59,7 +59,7 @@ class Launches:
         self._spec = plan.group_spec(paths, link_address=f"ipc://{paths.outbox / 'link'}", link_token="")
         self._stage = plan.stage
         self.group = config.group
-        self.logged_at_start = plan.logged_at_start | {
+        self.logged_at_start: dict[str, Any] = plan.logged_at_start | {
             "teachers": [*plan.teachers],
             "students": [*plan.students],
             "burn_in_steps": config.codistillation.burn_in_steps,

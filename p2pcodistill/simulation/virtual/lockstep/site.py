@@ -72,7 +72,7 @@ class _LazyReplyLaunch(ScriptLaunch):
 
 
 class LockstepSite(Participant):
-    """One site, with a clock of its own. Its methods raise the errors of `Launches`. A script that fails is not restarted."""
+    """One site, with a clock of its own. Its methods raise the errors of `Launches`. A failed script is not restarted."""
 
     def __init__(self, name: str, launches: Launches, shared: LockstepResources) -> None:
         super().__init__(name)

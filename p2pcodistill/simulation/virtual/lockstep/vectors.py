@@ -53,7 +53,7 @@ def flatten(tensors: Sequence[Tensor]) -> Mix:
 def unflatten(vector: bytes, dtype: str, tensors: Sequence[Tensor]) -> None:
     """The inverse of `flatten`, in place."""
     targets = [_as_real(each.detach()) for each in tensors]
-    parts = _tensor_of(vector, dtype).split([each.numel() for each in targets])
+    parts = torch.split(_tensor_of(vector, dtype), [each.numel() for each in targets])
     for target, part in zip(targets, parts, strict=True):
         target.copy_(part.view(target.shape))
 
