@@ -112,8 +112,7 @@ def test_a_script_that_can_only_codistil_is_still_compared(tmp_path: Path) -> No
     assert run.returncode == 0, run.stderr
     assert "arm averaged is left out" in run.stdout and "AssertionError" in run.stdout
     assert (
-        "arm global-model-orthogonal is left out" in run.stdout
-        and "published_average_decay is for" in run.stdout
+        "arm global-orthogonal is left out" in run.stdout and "published_average_decay is for" in run.stdout
     )
     assert "cannot tell whether sites 0 and 1" in run.stdout and "burn-in" in run.stdout
 
@@ -126,10 +125,7 @@ def test_a_script_that_never_takes_the_global_model_is_compared_without_it(tmp_p
     )
     run = simulate(tmp_path, script, "--", "seen.txt")
     assert run.returncode == 0, run.stderr
-    assert (
-        "arm global-model-orthogonal is left out" in run.stdout
-        and "never took the global model" in run.stdout
-    )
+    assert "arm global-orthogonal is left out" in run.stdout and "never took the global model" in run.stdout
     ways = json.loads((tmp_path / "runs/latest/summary.json").read_text())["ways"]
     assert {entry["arm"] for entry in ways} == {"codistilled", "averaged"}
 

@@ -159,7 +159,7 @@ def test_every_site_on_the_graphs_has_a_lone_run_to_be_compared_with() -> None:
 
 @pytest.mark.parametrize(("sites", "has_global_model"), [("--sites 4", False), ("--sites 2", True)])
 def test_pairs_try_the_ways_that_need_no_connected_graph(sites: str, has_global_model: bool) -> None:
-    ways = ["codistilled", "averaged", *["global-model-orthogonal"] * has_global_model]
+    ways = ["codistilled", "averaged", *["global-orthogonal"] * has_global_model]
     assert names(prepared(f"train.py --topology pair {sites}")) == [*ways, "alone"]
 
 

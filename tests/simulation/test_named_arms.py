@@ -79,11 +79,11 @@ def test_what_cannot_run_is_refused_at_once(
 
 @pytest.mark.parametrize("loss", [1.3, 0.7])
 def test_the_plain_global_model_is_added_once_if_the_default_one_loses(loss: float) -> None:
-    scenario = finished("train.py", {"global-model-orthogonal": loss})
+    scenario = finished("train.py", {"global-orthogonal": loss})
     extended = with_plain_global_model(scenario, lambda: read_results(scenario, RUN))
     assert (extended is not None) == (loss > 1)
     if extended is not None:
-        assert names(extended)[2:] == ["global-model-orthogonal", "global-model", "alone"]
+        assert names(extended)[2:] == ["global-orthogonal", "global-model", "alone"]
         assert not extended.of_arm(extended.arms[3]).global_model.has_outer_optimizer
         assert with_plain_global_model(extended, list) is None
 

@@ -502,10 +502,10 @@ def reported(
     losses = {
         "codistilled": codistilled,
         "averaged": averaged,
-        "global-model-orthogonal": global_model,
+        "global-orthogonal": global_model,
         "alone": 1.0,
     }
-    times_s = {"codistilled": 13, "averaged": 16, "global-model-orthogonal": 10.5, "alone": 10}
+    times_s = {"codistilled": 13, "averaged": 16, "global-orthogonal": 10.5, "alone": 10}
     for job in make_jobs(scenario):
         for place in node_files(job, RUN):
             logged = [spent(times_s[job.arm.name]), *([] if job.arm.kind == "alone" else teaching)]
@@ -520,11 +520,11 @@ def reported(
 
 def test_the_cheapest_of_close_ways_is_named_with_its_time_and_its_flags() -> None:
     output = reported(0.9, 0.5, taught(1, last_version=90), "--real-nodes", global_model=0.51)
-    assert output == Naming("recommended mode is global-model-orthogonal", "ties with averaged", "less time")
+    assert output == Naming("recommended mode is global-orthogonal", "ties with averaged", "less time")
     assert "node --global-model --outer-optimizer orthogonal --wait 600\n" in output
-    assert "site's file" not in output and "global-model-orthogonal-seed0/0/kept-model" in output
-    assert "global-model-orthogonal +49.0% +49.0% (0) 0.5100 1.961 1.05 tie" in " ".join(output.split())
-    assert json.loads((RUN / "summary.json").read_text())["best_way"] == "global-model-orthogonal"
+    assert "site's file" not in output and "global-orthogonal-seed0/0/kept-model" in output
+    assert "global-orthogonal +49.0% +49.0% (0) 0.5100 1.961 1.05 tie" in " ".join(output.split())
+    assert json.loads((RUN / "summary.json").read_text())["best_way"] == "global-orthogonal"
 
 
 def test_in_virtual_time_the_screen_says_which_time_is_measured_and_that_decides_nothing() -> None:
@@ -560,8 +560,8 @@ def test_the_table_of_sites_claims_no_common_length_and_no_means() -> None:
 
 
 def test_the_best_way_is_also_named_if_an_arm_is_left_out() -> None:
-    output = reported(0.9, 0.5, taught(1, last_version=90), left_out="global-model-orthogonal")
-    assert "arm global-model-orthogonal is left out" in output and "node --average --wait 600" in output
+    output = reported(0.9, 0.5, taught(1, last_version=90), left_out="global-orthogonal")
+    assert "arm global-orthogonal is left out" in output and "node --average --wait 600" in output
 
 
 def test_a_budget_that_the_global_model_has_pooled_is_named_for_the_sites_files() -> None:
@@ -596,10 +596,10 @@ def test_a_node_that_follows_the_advice_trains_as_the_best_arm_did(settings: str
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ("", {"codistilled": None, "averaged": None, "global-model-orthogonal": "orthogonal"}),
+        ("", {"codistilled": None, "averaged": None, "global-orthogonal": "orthogonal"}),
         (
             "--set codistillation.teacher_precision=bfloat16",
-            {"codistilled": None, "global-model-orthogonal": "orthogonal"},
+            {"codistilled": None, "global-orthogonal": "orthogonal"},
         ),
         ("--set codistillation.averaging_share=0.5", {"codistilled": None}),
         ("--average", {"averaged": None}),

@@ -9,7 +9,7 @@ from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S
 from p2pcodistill.simulation.arms.kinds import LOCKSTEP_KEYS
 
 PLAIN_GLOBAL_MODEL = "global-model"
-DEFAULT_GLOBAL_MODEL = "global-model-orthogonal"
+DEFAULT_GLOBAL_MODEL = "global-orthogonal"
 """Its outer optimizer gains most in long runs, but can lose in short ones. The plain one then runs, too."""
 NAMES = ("alone", "codistilled", "averaged", PLAIN_GLOBAL_MODEL, DEFAULT_GLOBAL_MODEL, *LOCKSTEP_KEYS)
 

@@ -18,7 +18,7 @@ from p2pcodistill.simulation.arms.mixing import mean, mixing_rows
 from p2pcodistill.simulation.arms.network import Network
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.virtual.lockstep.messages import Mix, Plan, Start
+from p2pcodistill.simulation.virtual.lockstep.messages import LocalPlan, Mix, Start
 from p2pcodistill.simulation.virtual.lockstep.site import LockstepSite
 
 _REPLICAS_DIFFER = (
@@ -42,8 +42,8 @@ class Collectives:
         match sites[0].request:
             case Start():
                 replies = self._start(cast("dict[str, Start]", requests))
-            case Plan():
-                replies = self._plan(sites, cast("dict[str, Plan]", requests))
+            case LocalPlan():
+                replies = self._plan(sites, cast("dict[str, LocalPlan]", requests))
             case _:
                 replies = self._mix(sites, cast("dict[str, Mix]", requests))
         for site, reply in zip(sites, replies, strict=True):
@@ -64,7 +64,7 @@ class Collectives:
         values = next(iter(starts.values())).values
         return [lambda: values] * len(starts)
 
-    def _plan(self, sites: Sequence[LockstepSite], plans: dict[str, Plan]) -> list[Callable[[], Any]]:
+    def _plan(self, sites: Sequence[LockstepSite], plans: dict[str, LocalPlan]) -> list[Callable[[], Any]]:
         self._require_equal(
             {name: each.loaded for name, each in plans.items()},
             "have loaded different weights after join, and all sites have to start alike: load them before join",

@@ -1,10 +1,10 @@
 """The collectives of a lockstep arm, as the `request` of a fork's `TimeSlice` and the `reply` of its next `TimeGrant`.
 
-    | request | when                                   | reply                                                 |
-    |         | the first grant                        | `Settings`                                            |
-    | `Start` | in `join`                              | the `values` of the first site                        |
-    | `Plan`  | after the first step, to mix weights   | the shortest declared length; None if no site has one |
-    | `Mix`   | in each round, or each backward pass   | the site's row of W X                                 |
+    | request     | when                                 | reply                                                 |
+    |             | the first grant                      | `Settings`                                            |
+    | `Start`     | in `join`                            | the `values` of the first site                        |
+    | `LocalPlan` | after the first step, to mix weights | the shortest declared length; None if no site has one |
+    | `Mix`       | in each round, or each backward pass | the site's row of W X                                 |
 
 All sites make the same sequence of requests until they drop out. A request travels with the name of its class.
 """
@@ -33,7 +33,7 @@ class Start(NamedTuple):
     """Each tensor's bytes; empty except at the first site."""
 
 
-class Plan(NamedTuple):
+class LocalPlan(NamedTuple):
     """What a site knows of its training after the first step. Trainers do not know it at `join`."""
 
     length_steps: float | None
@@ -54,8 +54,8 @@ class Mix(NamedTuple):
     """With gradients: that of a sample of the weights, which should be equal at all sites."""
 
 
-type Request = Start | Plan | Mix
-_REQUESTS: dict[str, Any] = {each.__name__: each for each in (Start, Plan, Mix)}
+type Request = Start | LocalPlan | Mix
+_REQUESTS: dict[str, Any] = {each.__name__: each for each in (Start, LocalPlan, Mix)}
 
 
 def encode_request(request: Request) -> Sequence[Any]:

@@ -19,7 +19,13 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.virtual.lockstep import vectors
-from p2pcodistill.simulation.virtual.lockstep.messages import Plan, Request, Settings, Start, encode_request
+from p2pcodistill.simulation.virtual.lockstep.messages import (
+    LocalPlan,
+    Request,
+    Settings,
+    Start,
+    encode_request,
+)
 
 _ROUNDING_STEPS = 1e-6
 """A position in the run is a quotient, and may fall short of a whole step by this much."""
@@ -127,7 +133,7 @@ class WeightMixing(_LockstepMode):
         if not self._has_plan:
             self._has_plan = True
             self._shortest_steps = self._request(
-                Plan(self._progress.length(step), self._weight, self._loaded)
+                LocalPlan(self._progress.length(step), self._weight, self._loaded)
             )
             self._schedule_round()
         share = self._progress.known_share(step)
