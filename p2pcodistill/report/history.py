@@ -233,6 +233,7 @@ class SiteHistory:
                         history.round_steps.append(event.step)
                 case RoundCompleted():
                     history.round_steps.append(event.step)
+                    history._reach(event.step)  # the traffic that follows belongs to this step
                 case Evaluated():
                     history._evaluate(event)
                     history.last_evaluation = event

@@ -14,6 +14,7 @@ from simulation.test_forked_scripts import Project, Run
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.reaching import mean_curve
 from p2pcodistill.simulation.forking.template import CAN_FORK
 
 pytestmark = [
@@ -91,7 +92,9 @@ def test_fedavg_spreads_the_rounds_over_unequal_lengths_and_repeats_to_the_bit(p
     assert [step for step, _ in history(run, "2").evaluations] == history(run, "2").round_steps == [8, 15, 18]
     assert run.loss("2") == pytest.approx(sites[2].loss(sites[2].model.eval()).item(), rel=1e-4)
     num_bytes = 3 * (2 * 2 * (MODEL_BYTES - 8) // 3)
-    assert history(run, "0").num_bytes_sent == num_bytes
+    assert [point.num_bytes for point in mean_curve([history(run, "0")])] == [
+        num_bytes // 3 * num_rounds for num_rounds in (1, 2, 3)
+    ]
     assert json.loads((run.folder / "0/metrics.json").read_text())["sent_bytes"] == num_bytes
     assert not run.events("0", "worker-warned")
 
