@@ -68,6 +68,8 @@ from p2pcodistill.simulation.scripts.code import settle_code
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
+from p2pcodistill.simulation.scripts.named_arms import DEFAULT_GLOBAL_MODEL, PLAIN_GLOBAL_MODEL
+from p2pcodistill.simulation.scripts.ways import with_plain_global_model
 from p2pcodistill.simulation.scripts.written import written_files
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice
 from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate, why_real_nodes
@@ -185,19 +187,23 @@ def resume(
     run_root: Path,
     stream: TextIO,
     seeds: Sequence[int] = (),
+    overrides: Sequence[str] = (),
     node_command: Sequence[str] = NODE_COMMAND,
 ) -> int:
     """Resume the simulation in the run folder `run`; see `simulate`.
 
     `latest` is the newest one in `run_root`. Finished jobs are not run again; if all have finished, only the report is
     written again. If the folder's scenario was edited, the arms that this has changed begin anew, and if a script's code
-    was, all of them. `seeds` replace the scenario's. Raises RunFolderError if `run` is not such a folder, or is in use.
+    was, all of them. `seeds` and the assignments in `overrides` replace the scenario's keys. Raises RunFolderError if `run`
+    is not such a folder, or is in use.
     """
     folder = find_run_folder(run, run_root)
     with lock_folder(folder, "simulation"):
         read_setup(folder)  # which refuses a folder of another format before its scenario is read
-        if seeds or is_edited(folder):
-            scenario = load_scenario(folder / SCENARIO_FILE, [f"seeds={[*seeds]}"] if seeds else [])
+        if seeds or overrides or is_edited(folder):
+            scenario = load_scenario(
+                folder / SCENARIO_FILE, [*[f"seeds={[*seeds]}"] * bool(seeds), *overrides]
+            )
             _correct(scenario, _checked(scenario, folder.parent), folder, "", is_own_file=True)
         _announce(load_scenario(folder / SCENARIO_FILE), stream)
         return _Simulation(folder, stream, node_command).go_on()
@@ -238,7 +244,8 @@ class _Simulation:
         except (GroupError, KeyboardInterrupt) as error:
             if isinstance(error, GroupError):
                 ProjectSnapshot(self._folder / SNAPSHOT_FOLDER).note_failure(str(error))
-            self._tell_early_end(self._how_to_go_on or f"finished jobs are kept; {resuming}")
+            kept = "finished jobs are kept" + " unless you edit the script's code" * scenario.has_script
+            self._tell_early_end(self._how_to_go_on or f"{kept}; {resuming}")
             raise
         if stopped_by is not None:
             self._tell_early_end(f"stopped by {stopped_by.name}; {self._how_to_go_on or resuming}")
@@ -286,6 +293,15 @@ class _Simulation:
             FinishedJobs(scenario, folder).leave_out(name)
             return self._run()
         if stopped_by is None:
+            if (
+                extended := with_plain_global_model(scenario, lambda: read_results(scenario, folder))
+            ) is not None:
+                print(
+                    f"{DEFAULT_GLOBAL_MODEL} has lost, so {PLAIN_GLOBAL_MODEL} runs without an outer optimizer, too",
+                    file=self._stream,
+                )
+                FinishedJobs(scenario, folder).replace_scenario(extended)
+                return self._run()
             report(scenario, folder, self._stream)
         return stopped_by
 
