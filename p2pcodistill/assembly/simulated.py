@@ -100,7 +100,7 @@ class SimulatedCodistiller(Codistiller):
         if not self._has_stepped and self._first_batch is None and torch.is_grad_enabled():
             self._first_batch = _fingerprint((inputs, targets))
             self._note_weights()
-        if self.counts_shown and not (torch.is_grad_enabled() or self.context.judge.is_asking):
+        if self.counts_shown and not (torch.is_grad_enabled() or self.context.validator.is_asking):
             self.held_out.add(inputs, targets, mask)
         return super().loss(logits, inputs, targets, mask=mask)
 
@@ -151,7 +151,7 @@ class SimulatedCodistiller(Codistiller):
                 seen[mark] = None
                 held_out.add_call(arguments, keywords, output)
 
-        model, ranks, judge = self.context.model, self.context.ranks, self.context.judge
+        model, ranks, judge = self.context.model, self.context.ranks, self.context.validator
         with ExitStack() as hooks:
             if self._hook is not None:
                 hooks.enter_context(add_forward_hook(model, _Hook(note_call), with_kwargs=True))
@@ -168,7 +168,7 @@ class SimulatedCodistiller(Codistiller):
 
     def _report_start(self) -> None:
         self._inputs.pop(False, None)
-        if self.context.judge.is_scripts:
+        if self.context.validator.is_scripts:
             self._count_validate()
         if self._hook is not None:
             self._hook.remove()
@@ -189,11 +189,11 @@ class SimulatedCodistiller(Codistiller):
 
     def log(self, *, loss: Number | None = None, val_loss: Number | None = None, **metrics: Number) -> None:
         """See `Codistiller`."""
-        is_of_global = val_loss is not None and self.has_global_model and not self.context.judge.is_asking
+        is_of_global = val_loss is not None and self.has_global_model and not self.context.validator.is_asking
         if is_of_global and self.validations.has_left_result():
             self.context.warn(OTHER_MODEL_LOGGED)
             self.report(ComparisonSpoilt(OTHER_MODEL_LOGGED))
-        if val_loss is not None and not self.context.judge.is_asking:
+        if val_loss is not None and not self.context.validator.is_asking:
             self._report_held_out()
         super().log(loss=loss, val_loss=val_loss, **metrics)
 

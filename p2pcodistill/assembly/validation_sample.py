@@ -92,5 +92,5 @@ def loader_like(loader: Any, batches: list[list[int]], *, is_persistent: bool = 
 def mean_loss(losses: Sequence[Tensor], codistiller: Codistiller) -> Tensor | None:
     """The mean of those batches' losses that had labels; None without batches."""
     for loss in losses:
-        codistiller.context.judge.check_precision(loss)
+        codistiller.context.validator.check_precision(loss)
     return torch.stack([*losses]).float().nanmean() if losses else None

@@ -146,7 +146,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         check_trial(pl_module.codistiller, trainer.estimated_stepping_batches, lacking)
         if trainer.enable_validation and self._options.get("validate") is None:
             self._validation = ValidationLoss(trainer)
-        pl_module.codistiller.context.judge.serve(
+        pl_module.codistiller.context.validator.serve(
             validate=self._validation,
             advice="give the trainer a validation loader, and log val_loss in validation_step",
             is_loss=False,
@@ -180,7 +180,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
         if (fit := codistiller.context.fit) is not None and math.isfinite(trainer.num_training_batches):
-            fit.repeats.told_passes = trainer.current_epoch
+            fit.repeats.reported_passes = trainer.current_epoch
         self._updates.step(
             is_last=self._budget is None and _is_last_step(trainer),
             num_left=updates_left(trainer, codistiller.num_steps + 1),

@@ -158,7 +158,7 @@ class Tester:
         with (
             self._restoring(part) as backup,
             same_random_numbers(context.teachers.device),
-            context.judge.asking(None),
+            context.validator.asking(None),
         ):
             if load is not None and not backup.has_values:
                 return _NO_ROOM, []

@@ -360,7 +360,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Whether the batches of an evaluation are needed to fit the teachers' weights."""
         if not (self.is_in_train and self._comparison.is_settled) or self.is_trying_weights:
             return False
-        return self.codistiller.context.judge.wants_batches
+        return self.codistiller.context.validator.wants_batches
 
     def _validate(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """`compute_loss` for a batch of the evaluation set, which the codistiller gets to see."""
@@ -461,7 +461,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         check_trial(
             self.codistiller, self.state.max_steps, "an eval_dataset" if self.eval_dataset is None else None
         )
-        self.codistiller.context.judge.serve(
+        self.codistiller.context.validator.serve(
             validate=None if self.eval_dataset is None else self._validation_loss,
             advice="give the trainer an eval_dataset with labels",
         )
@@ -479,7 +479,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Tell the codistiller of an update, and follow the progress of a run with a budget."""
         is_last = self.state.global_step >= self.state.max_steps and not self.args.load_best_model_at_end
         if (fit := self.codistiller.context.fit) is not None:
-            fit.repeats.told_passes = self.state.epoch
+            fit.repeats.reported_passes = self.state.epoch
         num_tokens = self._tokens.take(self.codistiller) if self._counts_tokens else None
         num_left = max(0, self.state.max_steps - self.state.global_step)
         may_validate = self.codistiller.has_teachers and self._join_options.get("shared") is None

@@ -62,7 +62,7 @@ class DryRunCheck(Check):
             _dry_run(context, self._distillation.comparison, batch_of_teachers)
             context.gate.has_batches = True
             if self._distillation.fit is not None:
-                context.judge.check_forward(batch_of_teachers.inputs)
+                context.validator.check_forward(batch_of_teachers.inputs)
         return batch
 
 

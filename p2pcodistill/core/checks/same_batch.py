@@ -146,4 +146,4 @@ class SameBatchCheck(Check):
 
 def passes_own_inputs(context: Context, batch: Batch) -> bool:
     """Whether this is a Trainer or the reference loop, which pass the model's very inputs and outputs."""
-    return is_sliceable(batch.inputs) or context.judge.draw is not None
+    return is_sliceable(batch.inputs) or context.validator.draw is not None

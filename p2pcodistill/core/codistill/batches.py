@@ -142,7 +142,7 @@ class BatchRouter:
         elif self.needs_validator and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
             batch = Batch(logits, inputs, labels, strip_metadata(mask))
-            self._context.judge.show(batch, step, is_trainers=is_sliceable(inputs))
+            self._context.validator.show(batch, step, is_trainers=is_sliceable(inputs))
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(
@@ -150,8 +150,8 @@ class BatchRouter:
         )
 
     def _terms(self, batch: Batch, step: int) -> list[Tensor | None]:
-        self._context.judge.shown.note_training()
-        self._context.judge.time.note_batch(math.prod(batch.logits.shape))
+        self._context.validator.shown.note_training()
+        self._context.validator.time.note_batch(math.prod(batch.logits.shape))
         checked = batch
         for check in self._checks:
             checked = check.before_loss(checked)

@@ -361,7 +361,9 @@ class CoreCodistiller:
         self._start.after_update()
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
-        self.context.judge.after_update(self._num_steps, may_agree=self.batches.needs_validator and may_agree)
+        self.context.validator.after_update(
+            self._num_steps, may_agree=self.batches.needs_validator and may_agree
+        )
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self.is_connected:
@@ -376,7 +378,7 @@ class CoreCodistiller:
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
         self._note_progress(is_last=is_last)
-        validator = self.context.judge
+        validator = self.context.validator
         # With a sharded model, an error in `validate` ends the job. So it is only used for the learning curve if it would be
         # called anyway.
         may_validate = validator.is_scripts and (
@@ -616,7 +618,7 @@ class CoreCodistiller:
             loss: A number or a scalar tensor, in the unit of the `criterion` of `join`. A value that is not finite
                 is ignored.
         """
-        if self.is_connected and not self.context.judge.is_asking:
+        if self.is_connected and not self.context.validator.is_asking:
             self._collaboration.note_held_out_loss(to_float(loss))
 
     def reset_state(self) -> None:
@@ -704,7 +706,7 @@ class CoreCodistiller:
             codistiller.log(loss=loss, val_loss=val_loss, accuracy=accuracy)
             ```
         """
-        if self.context.judge.is_asking:
+        if self.context.validator.is_asking:
             return
         if self._exchange is not None and self._ranks.rank == 0:
             self.reporter.add_losses(self._num_steps, self.exchange_s, loss, self._teaching.last_loss)

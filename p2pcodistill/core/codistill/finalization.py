@@ -115,11 +115,11 @@ class Finalizer:
         is_connected: bool,
         is_compared: bool,
     ) -> None:
-        self._context, self._validator, self._collaboration = context, context.judge, collaboration
+        self._context, self._validator, self._collaboration = context, context.validator, collaboration
         self._validations, self._publish, self._is_connected = validations, publish, is_connected
         self._is_auto = context.config.averaging_share == "auto"
         self._combiners = [*collaboration.endings, *(each.finish for each in strategies if each.has_ending)]
-        self._unvalidated_finishers = [each.finish_unjudged for each in strategies if each.has_ending]
+        self._unvalidated_finishers = [each.finish_unvalidated for each in strategies if each.has_ending]
         self._averages = any(each.has_ending and each.tries_weights for each in strategies)
         self._running: Iterator[None] | None = None
         self._conclusion, self._is_compared = conclusion, is_compared

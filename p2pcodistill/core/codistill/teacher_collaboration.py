@@ -87,7 +87,7 @@ class TeacherCollaboration(Collaboration):
         """Make a copy of the student for each teacher."""
         self._config = config = context.config
         self._strategies, self._observer = strategies, context.observer
-        self._ranks, self._warn, self._stopwatch = context.ranks, context.warn, context.judge.stopwatch
+        self._ranks, self._warn, self._stopwatch = context.ranks, context.warn, context.validator.stopwatch
         names = list(dict.fromkeys(name for table in self._schedule for name in table))
         has_stand_in = any(strategy.stand_in is not None for strategy in strategies)
         mixes_weights = any(strategy.tries_weights for strategy in strategies)
@@ -421,7 +421,7 @@ class TeacherCollaboration(Collaboration):
             self._bank.copy_to_student(name)
         self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
-        position, length = self.run_clock.told.get(name), self._progress.length(step)
+        position, length = self.run_clock.positions.get(name), self._progress.length(step)
         position = None if self.rounds.only_teaches(name) else position  # a finished model has no progress
         first_step = min(
             round(min(position.progress, 1.0) * length) if position and length else version.step, last_step

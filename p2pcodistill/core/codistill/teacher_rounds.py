@@ -122,7 +122,7 @@ class TeacherRounds:
 
     def only_teaches(self, name: str) -> bool:
         """Whether the loaded checkpoint of this teacher is a finished model, whose step and age do not make it outdated."""
-        return self._run_clock.told.get(name) == ONLY_TEACHING
+        return self._run_clock.positions.get(name) == ONLY_TEACHING
 
     @property
     def has_news(self) -> bool:
@@ -170,7 +170,7 @@ class TeacherRounds:
         self.has_stalled = False
         votes = [self._candidates.vote(name) for name in names]
         self._agreement.propose(
-            [*votes, -self._gate.judges_all], self._gate.take_tally(), self._status_message.encode()
+            [*votes, -self._gate.evaluates_all], self._gate.take_tally(), self._status_message.encode()
         )
 
     def conclude(self, step: int) -> None:
@@ -185,11 +185,11 @@ class TeacherRounds:
         self.is_impatient = status_message.is_slow
         self._run_clock.owes_exchange |= status_message.is_sign_of_life_due
         self._loaded.clear()
-        for gate_decision in self._gate.judge(decision.tally):
+        for gate_decision in self._gate.decide(decision.tally):
             self._exchange.report(self._bank.event_of(gate_decision, step))
         self._gate.held_out_loss = status_message.held_out_loss
-        *of_teachers, judges_all = decision.votes
-        self._gate.judges_all_everywhere = bool(judges_all)
+        *of_teachers, evaluates_all = decision.votes
+        self._gate.evaluates_all_everywhere = bool(evaluates_all)
         votes = dict(zip(self._bank.teachers, map(Vote, of_teachers), strict=True))
         votes |= dict.fromkeys(self.held, Vote.WAIT)
         for candidate, vote in self._candidates.conclude(votes):

@@ -48,7 +48,7 @@ class ValidationLog:
     def __init__(
         self, context: Context, collaboration: Collaboration, report: Callable[[Evaluated], None]
     ) -> None:
-        self._context, self._validator, self._collaboration = context, context.judge, collaboration
+        self._context, self._validator, self._collaboration = context, context.validator, collaboration
         self._report, self._sampler, self._pid = report, WeightFingerprinter(context.model), os.getpid()
         self._entries: deque[ValidationRecord] = deque(maxlen=_MAX_VALIDATIONS)
         self._result: tuple[int, Fingerprint] | None = (

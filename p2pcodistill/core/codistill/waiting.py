@@ -126,7 +126,7 @@ class TeacherWait:
             return ""
         if pace.progress < clock.progress(step):  # it would have to wait for this teacher later anyway
             return "pace"
-        return "grace" if name in clock.told and pace.published > clock.told[name].progress else ""
+        return "grace" if name in clock.positions and pace.published > clock.positions[name].progress else ""
 
     def _undelivered(self, step: int) -> list[str]:
         """Return the neighbours whose transfers the site has to block for, to reach its minimum number of exchanges."""
@@ -155,7 +155,9 @@ class TeacherWait:
             if name not in gone
             and (name not in self._absent or self._absent[name] != self._furthest(name))
             and not (
-                loaded.is_last if (loaded := self._clock.told.get(name)) else is_marked_final(teacher.start)
+                loaded.is_last
+                if (loaded := self._clock.positions.get(name))
+                else is_marked_final(teacher.start)
             )
         ]
 

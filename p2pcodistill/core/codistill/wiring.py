@@ -211,7 +211,7 @@ class CodistillerComponents:
             stopwatch=self.stopwatch,
             report=report,
             warn=warn,
-            judges_weights=config.averaging_share == "auto",
+            validates_weights=config.averaging_share == "auto",
         )
         alone = Context(
             model=student,
@@ -219,7 +219,7 @@ class CodistillerComponents:
             schedule=[],
             teachers=no_teachers,
             gate=no_gate,
-            judge=make_validator(no_teachers, no_gate),
+            validator=make_validator(no_teachers, no_gate),
             limits=StalenessLimits(config),
             ranks=ranks,
             link=None,
@@ -234,7 +234,7 @@ class CodistillerComponents:
             members=None if given.exchange is None else given.all_members,
         )
         context = self.collaboration.setup(alone, self.strategies)
-        return replace(context, judge=make_validator(context.teachers, context.gate))
+        return replace(context, validator=make_validator(context.teachers, context.gate))
 
 
 def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) -> None:

@@ -175,7 +175,7 @@ class Context:
     teachers: TeacherBank
     """The neighbours' models, of which there may be none. Its `student` is the part of the model that is exchanged."""
     gate: Gate
-    judge: Validator
+    validator: Validator
     """Evaluates the student's current weights on the site's validation data."""
     limits: StalenessLimits
     ranks: Ranks
@@ -238,7 +238,7 @@ class Context:
         Returns:
             Their models by the site's name. Do not change them.
         """
-        self.gate.judges_all = True
+        self.gate.evaluates_all = True
         bank, left_out = self.teachers, self.gate.gated | self.limits.expired
         if bank.student.module is not self.model:
             return {}  # the sites exchange something other than weights
@@ -417,7 +417,7 @@ class Strategy:
         """
         return False
 
-    def finish_unjudged(self) -> bool:
+    def finish_unvalidated(self) -> bool:
         """Called instead of `finish` if there is no validation to select the final weights, before these are published.
 
         Returns:

@@ -138,11 +138,11 @@ class Gate:
         """The loss that each teacher had when it received a positive fitted weight. Such a teacher is known to help the
         student, so it is only gated once its loss exceeds this one by the margin, too."""
         self._accepted: set[str] = set()  # teachers whose accepted loss is still being measured
-        self.judges_all = False
+        self.evaluates_all = False
         """Whether even teachers with a fitted weight of 0 run, because a strategy relies on the gate's decisions about
         them."""
-        self.judges_all_everywhere = False
-        """Whether the ranks have agreed that `judges_all` is set on at least one of them."""
+        self.evaluates_all_everywhere = False
+        """Whether the ranks have agreed that `evaluates_all` is set on at least one of them."""
         self._num_batches = 0
         self.has_batches = False
         """Whether the training loop passes its batches to the codistiller. With `outputs="none"` it need not, and then
@@ -336,13 +336,13 @@ class Gate:
 
     def take_tally(self) -> Tensor:
         """Return this rank's statistics since the last call, as int64. Sum them over the ranks, and pass the result to
-        `judge`.
+        `decide`.
 
         Counts that a device has not finished computing are returned by a later call.
         """
         return self._tally.take()
 
-    def judge(self, tally: Tensor) -> list[GateDecision]:
+    def decide(self, tally: Tensor) -> list[GateDecision]:
         """Evaluate the teachers on the statistics summed over all ranks. Returns a decision for each teacher that is
         newly gated or readmitted, the same on every rank."""
         self._evidence += tally

@@ -47,7 +47,7 @@ class RunClock:
         self._published_s = now_s()
         self.furthest: dict[str, float] = {}
         """The highest progress that each teacher has reported, or else its highest step."""
-        self.told: dict[str, RunPosition] = {}
+        self.positions: dict[str, RunPosition] = {}
         """The position in the loaded checkpoint of each teacher, if any."""
         self.published: float | None = None
         """The site's progress at its last exchange; None before the first of this launch."""
@@ -101,7 +101,7 @@ class RunClock:
         """Call this after each consensus round of the ranks. A default burn-in ends with the next update if the
         validation loss `has_stalled`, since the run may stop soon. It also ends once the site has reached the progress of
         a teacher that waits for it."""
-        is_level = any(position.progress <= self.progress(step) for position in self.told.values())
+        is_level = any(position.progress <= self.progress(step) for position in self.positions.values())
         self.has_stalled |= has_stalled
         if (self.has_stalled or is_level) and step < self.burn_in_steps(step):
             self.burn_in_end = step + 1
@@ -127,7 +127,7 @@ class RunClock:
         length = self.length(step)
         interval = self._config.exchange_interval_steps / length
         if self._goes_by_progress:
-            longest = max([interval, *(each.interval for each in self.told.values())])
+            longest = max([interval, *(each.interval for each in self.positions.values())])
             interval = max(1 / max(self._config.min_exchanges, round(1 / longest)), self._own_shortest(step))
         return min(interval, 1.0)
 
@@ -269,9 +269,9 @@ class RunClock:
     def note_loaded(self, teacher: str, their_step: int, position: RunPosition | None) -> None:
         """Record that a checkpoint of `teacher` has been loaded, with its step and the position that it reports, if
         any."""
-        self.told.pop(teacher, None)
+        self.positions.pop(teacher, None)
         if position is not None:
-            self.told[teacher] = position
+            self.positions[teacher] = position
         reached = their_step if position is None else position.progress
         self.furthest[teacher] = max(reached, self.furthest.get(teacher, reached))
 
@@ -281,13 +281,13 @@ class RunClock:
         self.paces = paces
         for name, pace in paces.items():
             self._shortest[name] = pace.shortest
-            if name in self.told:
+            if name in self.positions:
                 self.furthest[name] = max(self.furthest[name], pace.progress)
 
     def exchange_of(self, teacher: str) -> float | None:
         """Return the progress of the exchange to which the loaded checkpoint of `teacher` belongs, or None if that
         checkpoint reports no position."""
-        position = self.told.get(teacher)
+        position = self.positions.get(teacher)
         return (
             None
             if position is None
@@ -295,14 +295,14 @@ class RunClock:
         )
 
     def _planned_by(self, teacher: str, progress: float) -> float:
-        position = self.told.get(teacher)
+        position = self.positions.get(teacher)
         return (
             0.0 if position is None else _early(position.interval, self._shortest.get(teacher, 1.0), progress)
         )
 
     def lead(self, teacher: str, their_step: int, step: int) -> float:
         """How far the site is ahead of the loaded checkpoint of `teacher`, as a fraction of the run."""
-        position = self.told.get(teacher)
+        position = self.positions.get(teacher)
         return self.progress(step) - (
             their_step / self.length(step) if position is None else position.progress
         )
@@ -312,7 +312,7 @@ class RunClock:
         their usual intervals are compared instead."""
         if teacher in self.paces:
             return max(self.planned_interval(step), self._planned_by(teacher, self.progress(step)))
-        position = self.told.get(teacher)
+        position = self.positions.get(teacher)
         return max(self.usual_interval(step), 0.0 if position is None else position.interval)
 
     def interval_with(self, teacher: str, step: int) -> float:

@@ -34,12 +34,12 @@ class RepeatDetector:
         self._marks = torch.zeros(0, dtype=torch.int64, device="cpu")
         self._counts = self._marks.clone()
         self._uncounted: list[Tensor] = []
-        self.told_passes: float | None = None
+        self.reported_passes: float | None = None
         """The number of completed epochs, if the training loop reports it. It is set on all ranks, or on none."""
 
     def add(self, inputs: Any) -> None:
         """Count a training batch."""
-        if self.told_passes is not None or (rows_BN := _rows_of(inputs)) is None:
+        if self.reported_passes is not None or (rows_BN := _rows_of(inputs)) is None:
             return
         if self._uncounted and not _are_alike(rows_BN, self._uncounted[0]):
             self._count()
@@ -79,8 +79,8 @@ class RepeatDetector:
 
     def are_fresh(self) -> bool:
         """On every rank: whether batches are known to be mostly new to the student."""
-        if self.told_passes is not None:
-            return self._ranks.min_max(self.told_passes >= 1)[1] == 0
+        if self.reported_passes is not None:
+            return self._ranks.min_max(self.reported_passes >= 1)[1] == 0
         self._count()
         self.share_marks()
         if not self._ranks.min_max(len(self._marks))[0]:

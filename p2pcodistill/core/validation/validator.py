@@ -103,7 +103,7 @@ class Validator:
         stopwatch: Stopwatch,
         report: Callable[[Event], None],
         warn: Warner,
-        judges_weights: bool = False,
+        validates_weights: bool = False,
     ) -> None:
         self.bank, self.gate, self.ranks = bank, gate, ranks
         self._model, self.forward, self.report = bank.student.module, forward, report
@@ -134,7 +134,7 @@ class Validator:
         self._have_due_run = self._only_passes_batches = self._changes_outputs = False
         # If a replay check is inconclusive, as on a diverged teacher, replays are only used if `forward` is trusted.
         self._trusts_forward = forward is forward_stateless
-        self._validates_weights = judges_weights
+        self._validates_weights = validates_weights
         self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
         self._trusts_criterion = True
         self._has_mixed = False
@@ -233,7 +233,7 @@ class Validator:
         if self._replay == ReplayResult.OTHER and self._validates_weights and not self.is_available:
             self.warn(
                 "validation batches cannot be run later, as forward may read variables of the loop, so only the gate "
-                f"judges the neighbours' weights: {_ADVICE}",
+                f"evaluates the neighbours' weights: {_ADVICE}",
                 topic="replay",
             )
 
@@ -540,7 +540,7 @@ class Validator:
         if predictions.is_repeatable():
             return True
         self._trusts_criterion = False
-        why = "the criterion depends on more than its arguments, so neighbours are judged by the default loss"
+        why = "the criterion depends on more than its arguments, so neighbours are evaluated by the default loss"
         self.warn(f"{why}: {_ADVICE}", topic="criterion")
         return False
 
@@ -606,4 +606,4 @@ class Validator:
         self._retry_steps[way] = 2 * self._step + _RETRY_STEPS
         self._has_mixed = False
         why = " ".join(str(error).split())[:120]
-        self.warn(f"the teachers cannot be judged on {data} ({why}): {advice}", topic=way)
+        self.warn(f"the teachers cannot be evaluated on {data} ({why}): {advice}", topic=way)

@@ -264,7 +264,7 @@ class Training:
             self._rate *= exchanging.rate_factor
         self.state.optimizer.step()
         if (fit := self.codistiller.context.fit) is not None and self._offers.count_passes is not None:
-            fit.repeats.told_passes = self._offers.count_passes()
+            fit.repeats.reported_passes = self._offers.count_passes()
         self.restarts.note_update()
         self.codistiller.step(is_last=self.state.step + 1 == self._config.num_steps)
         self.state.step += 1

@@ -37,7 +37,7 @@ def serve_validation(learner: Learner, codistiller: Codistiller) -> None:
                 yield inputs, targets
                 num_labels += targets.numel() if isinstance(targets, torch.Tensor) else len(indices_B)
 
-    codistiller.context.judge.serve(
+    codistiller.context.validator.serve(
         draw=draw if learner.offers.read_held_out is not None and learner.offers.num_held_out else None,
         advice="give the task num_held_out and a method read_held_out",
     )

@@ -79,7 +79,7 @@ def test_a_simulation_has_a_curve_although_averaging_has_spent_the_budget(
     script = Script(validation_s=validation_s)
     script.codistiller.validations.fills_gaps = fills_gaps
     script.train(10)
-    budget = script.codistiller.context.judge.time
+    budget = script.codistiller.context.validator.time
     with budget.spending("mean"):
         script.now_s += 100
     budget.allows("mean")

@@ -50,7 +50,7 @@ def test_a_site_without_a_step_only_teaches_and_keeps_its_model(has_published: b
     student.plan_steps(50)
     for _ in range(40):
         student.step()
-    told = student.context.link.run_clock.told["a"]
+    told = student.context.link.run_clock.positions["a"]
     assert bytes(told.to_tensor().tolist()).hex() == "706f7331000000000000f03f95d626e80b2e113e01"
     assert not (student.is_held or student.context.gate.outdated)
 

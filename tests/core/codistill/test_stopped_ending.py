@@ -125,7 +125,7 @@ def test_errors_that_no_change_of_the_tensors_explains_stay_as_they_are(tmp_path
         def fail(*_: object, error: Exception = error) -> None:
             raise error
 
-        monkeypatch.setattr(site.codistiller.context.judge, "after_update", lambda *_, **__: fail())
+        monkeypatch.setattr(site.codistiller.context.validator, "after_update", lambda *_, **__: fail())
         with pytest.raises(type(error)):
             site.codistiller.step()
         site.model[0] = nn.Linear(3, 6)

@@ -268,7 +268,7 @@ def the_ranks_own_losses_give_one_weight() -> None:
                 return functional.cross_entropy(model(tokens), targets)
             return None
 
-        run.codistiller.context.judge.serve(validate=validate, advice="")
+        run.codistiller.context.validator.serve(validate=validate, advice="")
         run.codistiller.step()
         assert run.codistiller.context.fit.weights == {"tokyo": 1.0}
         run._advance(tokens)

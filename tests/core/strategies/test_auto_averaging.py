@@ -431,7 +431,7 @@ def test_an_f1_that_noise_beats_at_first_is_checked_again_before_it_chooses(is_s
     train(60, other)  # its start is adopted, for which the validation is asked early
     site = Site(board, "a", "b", validate=validate, validation_steps=2 if is_score else 0.1)
     train(120, site, other)
-    assert site.codistiller.context.judge.has_score == is_score
+    assert site.codistiller.context.validator.has_score == is_score
     assert any(each.chosen_by == "validation" for each in site.told(WeightsAveraged)) != is_score
     warning = site.told(WorkerWarned)[-1].why
     assert "higher is better" in warning

@@ -238,7 +238,7 @@ def test_validation_batches_judge_the_means_without_a_lasting_copy(swaps_weights
             weight /= 1 + swaps_weights
         site.model.train()
     train(1, site)
-    assert site.codistiller.context.judge.is_available and not has_copy(site)
+    assert site.codistiller.context.validator.is_available and not has_copy(site)
     assert not any(each.chosen_by == "gate" for each in site.told(WeightsAveraged))
 
 

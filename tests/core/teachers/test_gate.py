@@ -52,7 +52,7 @@ def one_round(
     gate: Gate, teachers: dict[str, Tensor], *, student: float = 0.5, targets: Any = TARGETS
 ) -> list[GateDecision]:
     gate.watch(logits_with_loss(student), dict(teachers), targets)
-    return gate.judge(gate.take_tally())
+    return gate.decide(gate.take_tally())
 
 
 # --- in the step ---------------------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ def test_masked_classes_are_healthy_and_teach_as_without_a_gate(
         factor: Any = 1.0
         if is_gated:
             watched = gate.watch(predictions[0], dict(zip("ab", teachers, strict=True)), TARGETS)
-            assert all(one.is_sound for one in watched.values()) and gate.judge(gate.take_tally()) == []
+            assert all(one.is_sound for one in watched.values()) and gate.decide(gate.take_tally()) == []
             weights, factor = mask_invalid_teachers(weights, [one.is_sound for one in watched.values()])
             teachers = [one.logits for one in watched.values()]
         psi = (
@@ -156,13 +156,13 @@ def test_logits_of_any_precision_are_watched(dtype: torch.dtype, autocast: bool)
     assert watched["a"].is_sound and torch.equal(watched["a"].logits, teachers["a"])
     assert not watched["b"].is_sound and watched["b"].logits.dtype == dtype
     assert torch.isfinite(watched["b"].logits).all()
-    assert [verdict.teacher for verdict in gate.judge(gate.take_tally())] == ["b"]
+    assert [verdict.teacher for verdict in gate.decide(gate.take_tally())] == ["b"]
 
 
 def test_a_student_that_is_not_finite_is_no_measure() -> None:
     gate = gate_of("a")
     watched = gate.watch(ruined(float("nan")), {"a": logits_with_loss(30.0)}, TARGETS)
-    assert watched["a"].is_sound and gate.judge(gate.take_tally()) == []
+    assert watched["a"].is_sound and gate.decide(gate.take_tally()) == []
 
 
 def test_weights_of_the_sound_add_up_to_one_and_are_untouched_where_all_are() -> None:
@@ -268,7 +268,7 @@ def test_a_teacher_that_knows_nothing_of_the_classes_never_teaches() -> None:
     logits = functional.one_hot(TARGETS, 4) * 9.0
     for _ in range(20):
         gate.watch(logits, {"a": torch.zeros_like(logits) - 5.0 * functional.one_hot(TARGETS, 4)}, TARGETS)
-    assert [verdict.is_gated for verdict in gate.judge(gate.take_tally())] == [True]
+    assert [verdict.is_gated for verdict in gate.decide(gate.take_tally())] == [True]
 
 
 def test_a_student_that_knows_its_data_by_heart_is_no_measure() -> None:
@@ -279,7 +279,7 @@ def test_a_student_that_knows_its_data_by_heart_is_no_measure() -> None:
         gate.held_out_loss = held_out_loss
         for _ in range(20):
             gate.watch(logits, {"a": unsure}, TARGETS)
-        assert (gate.judge(gate.take_tally()) == []) == is_sound
+        assert (gate.decide(gate.take_tally()) == []) == is_sound
         gate = Gate(["a"], 1.0, torch.device("cpu"))
 
 
@@ -358,7 +358,7 @@ def test_a_loss_that_is_not_finite_counts_as_the_teachers_not_being_so() -> None
     gate = gate_of("a", criterion=criterion)
     watched = gate.watch(torch.zeros(16, 16, 4), {"a": torch.full((16, 16, 4), 9.0)}, TARGETS)
     assert not watched["a"].is_sound
-    assert [verdict.why for verdict in gate.judge(gate.take_tally())] == ["its predictions are not finite"]
+    assert [verdict.why for verdict in gate.decide(gate.take_tally())] == ["its predictions are not finite"]
 
 
 # --- over rounds ---------------------------------------------------------------------------------------------------
@@ -379,8 +379,8 @@ def test_the_mean_over_steps_and_ranks_decides() -> None:
             logits_with_loss(0.7), {"a": logits_with_loss(theirs), "b": logits_with_loss(1.6)}, TARGETS
         )
     tally = gate.take_tally() + other_rank.take_tally()
-    [verdict] = gate.judge(tally)
-    assert other_rank.judge(tally) == [verdict]
+    [verdict] = gate.decide(tally)
+    assert other_rank.decide(tally) == [verdict]
     assert (verdict.teacher, verdict.is_gated) == ("a", True)
     assert (verdict.loss, verdict.student_loss) == (
         pytest.approx(2.1, rel=1e-5),
@@ -395,7 +395,7 @@ def test_few_predictions_are_no_evidence_and_are_gathered_over_rounds() -> None:
     bad, targets = logits_with_loss(5.0)[rows], TARGETS[rows]
     for num_rounds in range(1, 5):
         gate.watch(logits_with_loss(0.5)[rows], {"a": bad}, targets)
-        verdicts = gate.judge(gate.take_tally())
+        verdicts = gate.decide(gate.take_tally())
         assert bool(verdicts) is (80 * num_rounds >= MIN_PREDICTIONS)
     assert verdicts[0].loss == pytest.approx(5.0, rel=1e-5)
 
@@ -408,7 +408,7 @@ def test_positions_that_do_not_count_are_no_evidence(is_masked: bool) -> None:
     for num_rounds in range(1, 5):
         mask = counted[:, None].expand(16, 16) if is_masked else None
         gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(5.0)}, targets, mask)
-        assert bool(gate.judge(gate.take_tally())) is (80 * num_rounds >= MIN_PREDICTIONS)
+        assert bool(gate.decide(gate.take_tally())) is (80 * num_rounds >= MIN_PREDICTIONS)
 
 
 def test_labels_at_positions_that_do_not_count_are_none() -> None:
@@ -418,7 +418,7 @@ def test_labels_at_positions_that_do_not_count_are_none() -> None:
     for _ in range(4):
         watched = gate.watch(padded[0], {"a": padded[1]}, TARGETS, counted)
         assert not watched["a"].is_sound
-    [verdict] = gate.judge(gate.take_tally())
+    [verdict] = gate.decide(gate.take_tally())
     assert verdict.student_loss == pytest.approx(0.5, rel=1e-5)
     assert verdict.loss == pytest.approx(5.0, rel=1e-5)
 
@@ -427,7 +427,7 @@ def test_labels_at_positions_that_do_not_count_are_none() -> None:
 def test_predictions_are_positions_or_numbers_without_classes(shape: tuple[int, ...]) -> None:
     gate = gate_of("a", criterion=lambda logits, targets: (logits - targets).square().mean())
     gate.watch(torch.zeros(shape), {"a": torch.full(shape, 1.1)}, torch.zeros(shape))
-    [verdict] = gate.judge(gate.take_tally())
+    [verdict] = gate.decide(gate.take_tally())
     assert verdict.is_gated and verdict.loss == pytest.approx(1.21, rel=1e-5)
 
 
@@ -437,7 +437,7 @@ def test_one_batch_that_is_not_finite_on_one_rank_gates() -> None:
         gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(0.5)}, None)
         other_rank.watch(logits_with_loss(0.5), {"a": logits_with_loss(0.5)}, None)
     other_rank.watch(logits_with_loss(0.5), {"a": ruined(float("nan"))}, None)
-    [verdict] = gate.judge(gate.take_tally() + other_rank.take_tally())
+    [verdict] = gate.decide(gate.take_tally() + other_rank.take_tally())
     assert verdict == GateDecision("a", True, None, None, "its predictions are not finite")
 
 
@@ -505,7 +505,7 @@ def small_rounds(gate: Gate, loss: float, num: int) -> list[tuple[str, bool]]:
         if "a" not in gate.gated - gate.probed:
             student, teacher = logits_with_loss(0.5)[SMALL], logits_with_loss(loss)[SMALL]
             gate.watch(student, {"a": teacher}, TARGETS[SMALL])
-        verdicts += [(verdict.teacher, verdict.is_gated) for verdict in gate.judge(gate.take_tally())]
+        verdicts += [(verdict.teacher, verdict.is_gated) for verdict in gate.decide(gate.take_tally())]
         gate.renew("a")
     return verdicts
 
@@ -594,7 +594,7 @@ def test_a_version_is_not_trusted_for_few_predictions_or_for_those_of_earlier_on
     gate = gate_of("a")
     assert small_rounds(gate, 0.6, MIN_PREDICTIONS // 16 - 1) == []
     gate.watch(logits_with_loss(0.5)[SMALL], {"a": logits_with_loss(0.6)[SMALL]}, TARGETS[SMALL])
-    assert gate.judge(gate.take_tally()) == []
+    assert gate.decide(gate.take_tally()) == []
     for _ in range(2):
         assert not gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(30.0)}, TARGETS)["a"].is_sound
 
@@ -625,7 +625,7 @@ def test_what_is_not_finite_is_found_on_every_batch_of_a_trusted_teacher(num_goo
         one_round(gate, {"a": logits_with_loss(0.6)})
     watched = gate.watch(logits_with_loss(0.5), {"a": ruined(float("nan"))}, TARGETS)["a"]
     assert not watched.is_sound and torch.isfinite(watched.logits).all()
-    assert [verdict.why for verdict in gate.judge(gate.take_tally())] == ["its predictions are not finite"]
+    assert [verdict.why for verdict in gate.decide(gate.take_tally())] == ["its predictions are not finite"]
 
 
 # --- on a GPU ------------------------------------------------------------------------------------------------------

@@ -103,12 +103,12 @@ def the_host_serves_like_a_copy(folder: Path, *, is_sharded: bool, is_spread: bo
 def all_ranks_teach_or_none(folder: Path, *, is_sharded: bool) -> None:
     for has_room in (True, False):
         site = Site(folder, is_sharded=is_sharded).train(2)
-        site.codistiller.context.gate.judges_all = dist.get_rank() == 1
+        site.codistiller.context.gate.evaluates_all = dist.get_rank() == 1
         spare_bytes = None if has_room or dist.get_rank() else 0
         with mock.patch.object(device_memory, "spare_bytes", return_value=spare_bytes):
             take_echo(site.codistiller, site.exchange)
             site.codistiller.context.link.sync(2)
-        site.codistiller.context.gate.judges_all = True
+        site.codistiller.context.gate.evaluates_all = True
         assert site.teacher.teaches == site.teacher.is_allocated == has_room
         assert bool(site.train(2).codistiller.num_running_teachers) == has_room
         site.codistiller.close()

@@ -47,7 +47,7 @@ def trainers_loss(ranks, divisor):
         ranks,
         forward=alone.forward,
         validate=None,
-        stopwatch=alone.judge.stopwatch,
+        stopwatch=alone.validator.stopwatch,
         report=alone.report,
         warn=alone.warn,
     )

@@ -459,5 +459,5 @@ def test_fitted_teachers_take_turns_if_the_mean_gradient_stays_the_same(
         return torch.autograd.grad(teaching.loss(Batch(logits, inputs, None, None), step), logits)[0]
 
     mean = torch.stack([gradient(step + each) for each in range(233)]).mean(0)
-    site.codistiller.context.gate.judges_all = True  # which lets all run
+    site.codistiller.context.gate.evaluates_all = True  # which lets all run
     torch.testing.assert_close(mean, gradient(step), rtol=0, atol=0.02 * float(mean.abs().max()))

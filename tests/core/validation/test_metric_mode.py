@@ -33,7 +33,7 @@ SCORES = {
 @pytest.mark.parametrize(("kind", "score"), SCORES.values(), ids=SCORES)
 def test_a_score_is_told_once_and_what_it_has_decided_is_dropped(kind: str, score: Any) -> None:
     site = taught(score, kind=kind, clock=lambda: 0.0)
-    assert not site.codistiller.context.judge.is_available
+    assert not site.codistiller.context.validator.is_available
     site.train(40, validates=False)
     assert ["higher is better" in event.why for event in site.all(WorkerWarned)] == [True]
     assert site.all(TeachersWeighed)[-1].batches == "training" and site.weights["wrong"] == 0
@@ -50,7 +50,7 @@ def test_a_score_is_told_once_and_what_it_has_decided_is_dropped(kind: str, scor
 )
 def test_the_loss_of_a_model_that_is_worse_than_its_opposite_still_counts(student: Any) -> None:
     site = taught(LOSSES["classes"], student, clock=lambda: 0.0).train(40, validates=False)
-    assert site.codistiller.context.judge.is_available and not site.all(WorkerWarned)
+    assert site.codistiller.context.validator.is_available and not site.all(WorkerWarned)
 
 
 def test_a_perplexity_may_overflow_and_a_certain_loss_is_not_checked_again() -> None:
@@ -67,10 +67,10 @@ def test_a_perplexity_may_overflow_and_a_certain_loss_is_not_checked_again() -> 
 
 def test_an_error_rate_that_begins_above_chance_is_trusted_once_the_model_has_learnt() -> None:
     site = taught(lambda net: 1 - SCORES["accuracy"][1](net), model(-1), clock=lambda: 0.0)
-    assert not site.codistiller.context.judge.is_available
+    assert not site.codistiller.context.validator.is_available
     site.student.load_state_dict(model(1).state_dict())
     site.train(10, validates=False)
-    assert site.codistiller.context.judge.is_available and not site.all(WorkerWarned)
+    assert site.codistiller.context.validator.is_available and not site.all(WorkerWarned)
 
 
 @pytest.mark.parametrize("name", ["r squared", "accuracy"])

@@ -259,7 +259,7 @@ def test_a_step_within_autocast_validates_the_present_weights() -> None:
     with torch.autocast("cpu", torch.bfloat16):
         site.student(HELD)
         site.student.weight.data.mul_(3)
-        with (judge := site.codistiller.context.judge).asking("mean"):
+        with (judge := site.codistiller.context.validator).asking("mean"):
             loss = judge.loss()
     assert loss == pytest.approx(LOSSES["classes"](model(3)).item(), rel=0.01)
 

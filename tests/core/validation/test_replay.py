@@ -82,12 +82,12 @@ def test_a_validation_from_before_the_first_teacher_is_not_misread(skill):
 def test_means_of_weights_are_only_judged_on_batches_that_give_the_same(sign):
     loop = Loop(config={"averaging_share": "auto"}).validate([sign]).train(2, validates=False)
     is_told = any("only the gate" in each.why for each in loop.all(WorkerWarned))
-    assert loop.codistiller.context.judge.is_available == (sign == 1) != is_told
+    assert loop.codistiller.context.validator.is_available == (sign == 1) != is_told
 
 
 def test_random_numbers_are_not_taken_for_variables():
     site = Site(model(1), {"a": model(3)}, forward=lambda net, rows, _: (net(rows) + torch.rand(4), None))
-    assert site.train(12).codistiller.context.judge.is_available
+    assert site.train(12).codistiller.context.validator.is_available
 
 
 @pytest.mark.parametrize("sign", [1, -1])

@@ -60,7 +60,7 @@ def test_the_temperature_takes_no_further_call_and_the_curve_has_the_student_as_
         calls: list[None] = []
         site = taught(lambda net: calls.append(None) or LOSSES["classes"](net), model(skill), {"a": model(0)})
         own_loss = LOSSES["classes"](model(skill)).item()
-        assert site.codistiller.context.judge.known_loss[1] == pytest.approx(own_loss)
+        assert site.codistiller.context.validator.known_loss[1] == pytest.approx(own_loss)
         return len(calls)
 
     assert calls_for(40) == calls_for(3)

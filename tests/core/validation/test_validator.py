@@ -24,7 +24,7 @@ def validate(net):
 
 def served(way, student, teachers, **options):
     site = Site(student, teachers, validate=validate if way == "script" else None, **options)
-    judge = site.codistiller.context.judge
+    judge = site.codistiller.context.validator
     assert judge.is_available == (way == "script")
     if way == "trainer":
         judge.serve(validate=validate, advice="")
@@ -49,7 +49,7 @@ def test_it_judges_whatever_weights_the_student_has(way):
 
 def test_a_trainers_failure_is_told_and_leaves_no_judge():
     site = Site(model(1), {"a": model(3)}, weight=1.0)
-    judge = site.codistiller.context.judge
+    judge = site.codistiller.context.validator
     judge.serve(validate=lambda _: 1 / 0, advice="mend it")
     with judge.asking("mean"):
         assert math.isnan(judge.loss()) and not judge.is_available

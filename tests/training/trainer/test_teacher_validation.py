@@ -79,7 +79,7 @@ def test_the_first_pass_over_a_text_is_known_although_its_short_windows_recur(tm
     found, are_fresh = set(), RepeatDetector.are_fresh
 
     def noting(repeats):
-        found.add((repeats.told_passes < 1, is_fresh := are_fresh(repeats)))
+        found.add((repeats.reported_passes < 1, is_fresh := are_fresh(repeats)))
         return is_fresh
 
     monkeypatch.setattr(RepeatDetector, "are_fresh", noting)

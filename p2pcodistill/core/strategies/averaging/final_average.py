@@ -247,7 +247,7 @@ class FinalAverage:
 
     def _loss(self, evaluate: Evaluate) -> float:
         """Evaluate the student on all ranks, and return the loss of rank 0."""
-        with self._context.judge.time.spending(None):
+        with self._context.validator.time.spending(None):
             loss = evaluate()
         return float(self._ranks.broadcast_object(float(loss) if self._ranks.rank == 0 else None))
 

@@ -56,7 +56,7 @@ class TeacherRoles:
         """Return why this loaded teacher is not used for distillation (see `TeachersIdle`), or "" if it is used."""
         is_averaged, is_wanted = (
             self._bank.teachers[name].is_averaged,
-            self._context.gate.judges_all_everywhere,
+            self._context.gate.evaluates_all_everywhere,
         )
         if is_averaged and not is_wanted:
             return "averaged"

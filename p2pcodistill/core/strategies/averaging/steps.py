@@ -62,9 +62,9 @@ _ADVICE = {
     _NOT_AVERAGING: ", so that its checkpoints are too coarse: give it --average, too",
 }
 NO_BATCHES = (
-    "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
+    "no batch was there to evaluate their mean by: call codistiller.loss in each update, also with weight = 0"
 )
-UNMEASURED = "the site has no loss to judge their mean by: pass join validate="
+UNMEASURED = "the site has no loss to evaluate their mean by: pass join validate="
 _ROLLED_BACK = "its script has gone back to earlier weights, which lack this site's training"
 NO_ROOM = "the device has no room for the model in which the gate tries their mean"
 RECOVERY_STEPS = 10
@@ -108,7 +108,7 @@ class AveragingSteps:
     def __init__(self, context: Context) -> None:
         assert context.link is not None, "there are teachers"
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
-        self._report, self._link, self._validator = context.report, context.link, context.judge
+        self._report, self._link, self._validator = context.report, context.link, context.validator
         self._config, self._ranks, self._clock = context.config, context.ranks, context.link.run_clock
         self._observer = context.observer
         self._student = student = context.teachers.student
@@ -271,10 +271,10 @@ class AveragingSteps:
         clock = self._clock
         if clock.owes_first(step):
             return True
-        if clock.published is None or not self._config.wait_s or name not in clock.told:
+        if clock.published is None or not self._config.wait_s or name not in clock.positions:
             return False
         last = clock.exchanged
-        is_next = 0.5 < (clock.told[name].progress - last) / clock.real_interval(step) < 1.5
+        is_next = 0.5 < (clock.positions[name].progress - last) / clock.real_interval(step) < 1.5
         if is_next and not clock.is_put_off and self.is_like(name):
             return self._early.setdefault(name, last) == last
         return False

@@ -108,7 +108,7 @@ class Averaging(Strategy):
             self._final_mean = FinalAverage(self._context, self._averaging, num_steps=step)
         return self._final_mean.poll(evaluate)
 
-    def finish_unjudged(self) -> bool:
+    def finish_unvalidated(self) -> bool:
         return self._averaging is not None and self._averaging.validation.statistics.renew()
 
     def trained_names(self) -> list[str]:

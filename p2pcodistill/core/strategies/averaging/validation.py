@@ -29,7 +29,7 @@ class AveragingValidator:
     """Evaluates averaging steps with the `Validator` of `context`. All ranks have to make the same calls."""
 
     def __init__(self, context: Context, backup: WeightBackup) -> None:
-        self._validator, self._student, self._backup = context.judge, context.teachers.student, backup
+        self._validator, self._student, self._backup = context.validator, context.teachers.student, backup
         self.statistics = BatchNormRecalibration(context)
 
     @property

@@ -65,10 +65,10 @@ class TeacherSelection:
         """The models that run on a batch: the selected teachers, those that the gate or the fit is probing, and any
         averaged weights that the gate is evaluating."""
         gate, probed = self._gate, () if self._fit is None else self._fit.probed
-        if (self._is_deferred and not (probed or gate.judges_all)) or self._ramped_weight(step) <= 0:
+        if (self._is_deferred and not (probed or gate.evaluates_all)) or self._ramped_weight(step) <= 0:
             return set(gate.on_trial)
         eligible = self._eligible(step)
-        active = {*(eligible if gate.judges_all else self._fitted(eligible))}
+        active = {*(eligible if gate.evaluates_all else self._fitted(eligible))}
         if active and self._is_round_robin:
             active &= {*round_robin_teacher(self._weigh(eligible).shares, step), *gate.probed}
         return {*(active - (gate.gated - gate.probed)), *probed, *gate.on_trial}
@@ -97,7 +97,7 @@ class TeacherSelection:
     @property
     def _is_round_robin(self) -> bool:
         """Whether one teacher per step is enough. A teacher with a recurrent state has to run on every batch."""
-        if self._bank.runner.carries_state or self._gate.judges_all:
+        if self._bank.runner.carries_state or self._gate.evaluates_all:
             return False
         is_linear = not self._has_custom_loss and self._gate.outputs.is_linear_in_teachers(self._config)
         return self._config.averaging_share == "auto" or (self._fit is not None and is_linear)

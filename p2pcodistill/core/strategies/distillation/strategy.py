@@ -105,7 +105,7 @@ class Distillation(TeachingStrategy):
         self._bank, self._gate = context.teachers, context.gate
         if self._fits_weights and self._bank.teachers and context.link is not None:
             self.fit = TeacherWeightFit(
-                context.judge, context.config, context.schedule, context.limits, context.link.run_clock
+                context.validator, context.config, context.schedule, context.limits, context.link.run_clock
             )
         self.selection = TeacherSelection(
             context, self.fit, admits=self._admits, has_custom_loss=self.custom_loss is not None

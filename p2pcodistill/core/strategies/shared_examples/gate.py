@@ -52,7 +52,7 @@ class PredictionGate:
         decision = self._decisions.get(teacher)
         return decision is not None and not decision.is_gated
 
-    def judge(self, teacher: str) -> GateDecision | None:
+    def decide(self, teacher: str) -> GateDecision | None:
         """Evaluate the teacher's current table. Returns the decision if that gates or readmits the teacher, and otherwise
         None."""
         if not self._own.is_renewed:

@@ -71,7 +71,7 @@ class SharedDistillation(Distillation):
         self._own.renew_alone()
 
     def after_load(self, teacher: str, step: int) -> None:
-        if (decision := self._table_gate.judge(teacher)) is not None:
+        if (decision := self._table_gate.decide(teacher)) is not None:
             self._context.report(self._context.teachers.event_of(decision, step))
 
     def state_dict(self) -> dict[str, Any]:

@@ -134,7 +134,7 @@ class ForkTime:
     def begin(self, codistiller: CoreCodistiller) -> None:
         """See `VirtualTime`."""
         self._codistiller = codistiller
-        stopwatch = codistiller.context.judge.stopwatch
+        stopwatch = codistiller.context.validator.stopwatch
         self._work, self.shares = WorkMeter(stopwatch, self._charge), ProcessorShares(stopwatch)
         if self._lockstep is not None:
             codistiller.wait()  # for the first site's weights

@@ -91,7 +91,7 @@ class _LockstepMode(Collaboration):
         self._has_common_start = True
 
     def _request(self, request: Request) -> Any:
-        with self._context.judge.stopwatch.doing("waiting"):
+        with self._context.validator.stopwatch.doing("waiting"):
             return self._collective(encode_request(request))
 
 
@@ -175,7 +175,7 @@ class _FinalRound(Strategy):
     def finish(self, evaluate: Evaluate, step: int) -> bool:
         return self._mix()
 
-    def finish_unjudged(self) -> bool:
+    def finish_unvalidated(self) -> bool:
         return self._mix()
 
 
@@ -215,7 +215,7 @@ class GradientMixing(_LockstepMode):
                 self._hooks[each] = each.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
 
     def _on_gradient(self, _parameter: Tensor) -> None:
-        is_training = not (self._context.judge.is_asking or self.stop_requested)
+        is_training = not (self._context.validator.is_asking or self.stop_requested)
         if is_training and not self._is_queued and not _is_accumulating(self._part.module):
             self._is_queued = True
             # Queued from a callback, it runs after all others, such as that with which DDP writes the gradients.
