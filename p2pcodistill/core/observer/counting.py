@@ -27,6 +27,10 @@ class UpdateCount:
             del self._step_of[next(iter(self._step_of))]
         return False
 
+    def knows(self, values_S: Values) -> bool:
+        """Whether an identical sample was recorded recently."""
+        return hash(values_S.tobytes()) in self._step_of
+
     def add(self, step: int) -> None:
         """Count an update in this step."""
         self._steps.append(step)

@@ -54,7 +54,8 @@ _CHECKED_STEPS = 8
 _MAX_OPTIMIZERS = 4
 """At most this many optimizers are sampled in one update. A script may have one for each weight."""
 _MAX_TRAILING_SAMPLES = 9
-"""Enough to show the four updates that a checkpoint needs, even if some in between were skipped."""
+"""Enough to show the four updates that a checkpoint needs, even if some in between were skipped. Only then are the earlier
+updates assumed to have changed the weights, too."""
 
 
 class _PendingSample(NamedTuple):
@@ -108,14 +109,26 @@ class _StepState:
     def __init__(self) -> None:
         self.depth = 0  # of nested optimizer steps, as in a wrapper
         self.num_optimizers = 0  # the outermost ones
-        self.has_begun = self.is_certain = self.awaits_closure = self.has_backward = False
-        self.skip_flags: list[Tensor] = []
+        self.has_begun = self.awaits_closure = self.has_backward = self.has_load = False
+        self.certain: set[int] = set()
+        """The numbers of the updates that are known to have had gradients."""
+        self.skip_flags: list[tuple[int, Tensor]] = []
+        """For other optimizer steps: the number of the update, and a flag on the device that is set if it was skipped."""
         self.gradient: Tensor | None = None
         self.stepped: set[int] = set()
         """The optimizers of the current update, each by the id of its first weight. A repetition begins the next update."""
         self.num_updates = 0
         self.boundaries: deque[WeightSample] = deque(maxlen=_MAX_TRAILING_SAMPLES)
         """Samples from before the first update, and after each. The last update may still lack its sample."""
+        self.around_load: list[WeightSample] = []
+        """Samples from before and after the last load between two updates, if the timeline lacks them."""
+
+    def num_with_gradients(self) -> int:
+        """The updates in which an optimizer had gradients, and was not skipped. This waits for a GPU."""
+        copy = HostCopy([flag for _, flag in self.skip_flags])
+        copy.wait()
+        flags = zip(self.skip_flags, copy.read(), strict=True)
+        return len(self.certain | {number for (number, _), flag in flags if not flag.any()})
 
 
 class UpdateObserver:
@@ -155,6 +168,8 @@ class UpdateObserver:
         """Called on every rank before `load_state_dict` of the model, if rollbacks are detected."""
         self.after_optimizer: Callable[[bool], None] = lambda _: None
         """Likewise after an optimizer's step. The argument is whether it is not the first update since the last `step`."""
+        self.note_update: Callable[[], None] = lambda: None
+        """Called for the updates that `after_optimizer` misses: hand-written ones, and those of many optimizers."""
         self.had_several_updates = False
         """Whether the last `step` followed more than one update."""
         self._find_weights()
@@ -216,12 +231,10 @@ class UpdateObserver:
         self._step, self._num_skipped = _StepState(), 0 if step.num_optimizers else self._num_skipped + 1
         if (sampler := self._sampler) is None:
             return
-        is_certain = step.is_certain or (is_by_hand and not sampler.weights)
-        checksum = self._take_checksum() if is_by_hand else []
+        is_certain = bool(step.certain) or (is_by_hand and not sampler.weights)
+        checksum, flags = self._take_checksum() if is_by_hand else [], [flag for _, flag in step.skip_flags]
         self._queued.append(
-            _StepEnded(
-                self._num_steps, is_by_hand, step.num_optimizers > 0, is_certain, step.skip_flags, checksum
-            )
+            _StepEnded(self._num_steps, is_by_hand, step.num_optimizers > 0, is_certain, flags, checksum)
         )
         is_early = self._detects_rollbacks and self._num_steps <= lookahead.WATCHED_STEPS
         if is_early or self._num_steps % _TRANSFER_STEPS == 0 or sampler.is_on_host:
@@ -268,22 +281,34 @@ class UpdateObserver:
         return min(self._min_updates, self._timeline.count.after(self._num_steps - num_steps))
 
     def end_trailing_updates(self) -> int:
-        """At the end of training: record the updates since the last `step` as training, and return their number. It is
-        only exact up to `min_updates`. This waits for a GPU."""
+        """At the end of training: record the updates since the last `step` as training, and return their number. This
+        waits for a GPU."""
         step, self._step = self._step, _StepState()
         if not step.boundaries:
             return 0
         samples, is_by_hand = [*step.boundaries], not step.num_optimizers
         cause = WeightChangeCause.HAND if is_by_hand else WeightChangeCause.OPTIMIZER
+        missing = [*zip((cause, WeightChangeCause.LOAD), step.around_load, strict=False)]
         if step.num_updates > 1 or step.num_optimizers > _MAX_OPTIMIZERS:  # the timeline may lack this sample
-            self._num_samples += 1
-            self._queued.append(_PendingSample(cause, self._num_steps + 1, samples[-1]))
+            missing.append((cause, samples[-1]))
+        self._num_samples += len(missing)
+        self._queued += [_PendingSample(each, self._num_steps + 1, sample) for each, sample in missing]
         # Without a sample at the end of the last update, any change since then is attributed to it.
         is_open = is_by_hand or len(step.stepped) > _MAX_OPTIMIZERS
-        if is_open and not (self._has_loaded or self.would_roll_back()):
+        if is_open and not (self._has_loaded or self._has_earlier_weights()):
             samples[len(samples) - (not is_by_hand) :] = filter(None, [self._sample(cause, ends_update=True)])
         values = (each.to_host().tobytes() for each in samples)
-        return sum(first != second for first, second in itertools.pairwise(values))
+        num_changes = sum(first != second for first, second in itertools.pairwise(values))
+        if num_changes >= self._min_updates:
+            num_changes += max(0, step.num_updates + 1 - len(samples))
+        # Momentum and weight decay change the weights in a step without gradients, too.
+        return num_changes if is_by_hand else min(num_changes, step.num_with_gradients())
+
+    def _has_earlier_weights(self) -> bool:
+        seen = self._observe_now()
+        return seen is not None and (
+            self._timeline.count.knows(seen.values_S) or self._timeline.would_roll_back(seen)
+        )
 
     def before_sending(self, *, is_final: bool = False) -> None:
         """Sample what the script has written since its last update, because the weights are about to be sent. With
@@ -373,6 +398,9 @@ class UpdateObserver:
             sample, step.awaits_closure = self._sample_writes(), has_closure
             if step.num_optimizers == 1 and sample is not None:
                 step.boundaries.append(sample)
+        elif step.has_load and step.boundaries and (sample := self._take()) is not None:
+            step.around_load = [step.boundaries[-1], sample]
+        step.has_load = False
         if first_weight in step.stepped or not step.stepped:
             step.stepped.clear()
             step.num_updates += 1
@@ -384,6 +412,7 @@ class UpdateObserver:
         step.awaits_closure = False
         step.has_backward &= step.depth > 0
         if not self._detects_rollbacks or len(step.stepped) > _MAX_OPTIMIZERS:
+            self.note_update()
             return
         if step.num_optimizers <= _MAX_OPTIMIZERS:
             sample = self._sample(WeightChangeCause.OPTIMIZER, ends_update=True)
@@ -396,7 +425,9 @@ class UpdateObserver:
     def _count_optimizer_step(self, optimizer: Optimizer) -> None:
         """A step is no update if it has no learning rate, no gradient other than zeros, or an overflow."""
         step, groups = self._step, optimizer.param_groups
-        if self._sampler is None or step.is_certain:
+        # Updates are only told apart if they may be trailing ones. Otherwise, the first one decides for the step.
+        number = step.num_updates if self._detects_rollbacks else 0
+        if self._sampler is None or number in step.certain:
             return
         if not any(isinstance(rate := group.get("lr"), Tensor) or rate != 0 for group in groups):
             return
@@ -405,21 +436,22 @@ class UpdateObserver:
         if (first := next(gradients, None)) is None:
             return
         if isinstance(overflow := getattr(optimizer, "found_inf", None), Tensor):
-            step.skip_flags.append(overflow.reshape(1).to(torch.float32, copy=True))
+            step.skip_flags.append((number, overflow.reshape(1).to(torch.float32, copy=True)))
             return
         if step.depth > 1:
             return
         gradients = itertools.chain([first], gradients)
         if first.is_cpu:
-            step.is_certain = any(not _is_dense(each) or each.any() for each in gradients)
+            if any(not _is_dense(each) or each.any() for each in gradients):
+                step.certain.add(number)
         elif step.has_backward:
-            step.is_certain = True
+            step.certain.add(number)
         elif dense := [each for each in gradients if _is_dense(each) and each.device == first.device]:
             # No backward pass was seen, so these may be the zeros of `zero_grad(set_to_none=False)`.
             norms = torch.stack([each.float() for each in torch._foreach_norm(dense, 1)])
-            step.skip_flags.append((norms.sum() == 0).reshape(1).float())
+            step.skip_flags.append((number, (norms.sum() == 0).reshape(1).float()))
         else:
-            step.is_certain = True
+            step.certain.add(number)
 
     def _first_weight(self, optimizer: Optimizer) -> int | None:
         """The id of the first observed weight that it updates. None for the optimizer of another model."""
@@ -440,6 +472,8 @@ class UpdateObserver:
         elif not (self._has_optimizer or step.num_optimizers):
             step.num_updates += 1
             step.boundaries.extend(filter(None, [self._begin_update() or self._take()]))
+            if not step.has_load:
+                self.note_update()
         is_wanted = self._timeline.has_custom_optimizer or not self._has_optimizer
         if is_wanted and self._num_steps < lookahead.WATCHED_STEPS and gradient is not None and self._sampler:
             numbers = self._sampler.take_like(name, gradient)
@@ -448,7 +482,7 @@ class UpdateObserver:
     def note_load(self) -> None:
         """The script is about to load a state into the model."""
         self.before_load()
-        self._has_loaded = True
+        self._has_loaded = self._step.has_load = True
 
     # --- samples ---------------------------------------------------------------------------------------------------------
 

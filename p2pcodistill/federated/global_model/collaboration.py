@@ -317,7 +317,9 @@ class GlobalModel(Collaboration):
             is_overwritten = replica.observer.is_overwritten(allows_rounding=final.is_schedule_free())
             if replica.part.is_sharded or (replica.reads_on_all_ranks and self._is_finishing):
                 is_kept = bool(replica.ranks.min_max(is_kept)[0])
-                is_overwritten = replica.ranks.broadcast_object(is_overwritten)
+                is_overwritten, is_included = replica.ranks.broadcast_object([is_overwritten, is_included])
+            elif replica.ranks.rank:  # it does not see trailing updates, and rank 0 has the same weights
+                is_included = True
             if not is_included:
                 has_changed = is_overwritten if is_settled else self.syncer.has_changed_since_contributing()
                 self._has_uncontributed |= has_changed or num_trailing > 0

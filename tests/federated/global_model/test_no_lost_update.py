@@ -188,3 +188,53 @@ def test_nor_does_the_eval_mode_of_a_schedule_free_optimizer(tmp_path, num_steps
     site.optimizers = [schedulefree.SGDScheduleFree(site.model.parameters(), lr=UNIT)]
     site.optimizers[0].train()
     assert site.train(num_steps).finish()[1] is None
+
+
+@pytest.mark.parametrize("loop", LOOPS[1:])
+def test_other_loops_keep_their_trailing_updates_before_a_load_too(tmp_path, loop):
+    site = LoneMember(tmp_path, loop).train(2)
+    best = site.save()[0]
+    site.train(4).update(9).model.load_state_dict(best)
+    assert site.finish() == (15, 2)
+    assert torch.allclose(site.model[0], site.model[-1], atol=UNIT / 4)
+
+
+def test_an_epoch_restored_in_place_is_no_manual_update(tmp_path):
+    site = LoneMember(tmp_path, "hand").train(5)
+    best = site.save()[0]
+    site.train(2).model[-1].sum().backward()
+    overwrite(site.model, best)
+    assert site.finish() == (7, 5)
+
+
+@pytest.mark.parametrize("num_before", [0, 6])
+def test_training_on_from_a_restored_epoch_takes_no_contribution_back(tmp_path, num_before):
+    site = LoneMember(tmp_path).train(2)
+    best = site.save()[0]
+    site.train(12).update(num_before).model.load_state_dict(best)
+    assert site.update(2).finish() == (12, 4)
+
+
+def test_trailing_steps_without_gradients_do_not_let_one_batch_leave(tmp_path):
+    site = LoneMember(tmp_path).train(8)
+    site.optimizers = [optimizer := torch.optim.SGD(site.model.parameters(), lr=UNIT, momentum=1)]
+    site.update(1).model.zero_grad(set_to_none=False)
+    for _ in range(4):
+        optimizer.step()
+    assert site.finish() == (8, 13)
+
+
+def test_nor_do_the_micro_batches_of_one_manual_update(tmp_path):
+    site = LoneMember(tmp_path, "hand").train(8)
+    for _ in range(20):
+        site.model[-1].sum().backward()
+    assert site.update(1).finish() == (8, 9)
+
+
+def test_many_trailing_updates_are_no_spike(tmp_path):
+    site = LoneMember(tmp_path, guards_spikes=True).train(42)
+    assert site.update(17).finish() == (59, None)
+
+
+def test_a_new_member_of_a_later_stage_does_not_add_an_update_of_the_initial_weights(tmp_path):
+    assert updates_in(LoneMember(tmp_path, stage=2).train(1, 6).model) == 0

@@ -23,7 +23,7 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.results.events import ResultSpec
 
 
-def launch(wrap, board, folder, saved=None):
+def launch(wrap, board, folder, saved=None, interval_steps=50):
     """Returns the model, its codistiller, and a function for updates, each of which adds 1 to every weight."""
     nn.init.zeros_((model := nn.Linear(4, 4)).weight)
     nn.init.zeros_(model.bias)
@@ -31,7 +31,7 @@ def launch(wrap, board, folder, saved=None):
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     codistiller = make_codistiller(
         wrapped,
-        CodistillationConfig(exchange_interval_steps=50),
+        CodistillationConfig(exchange_interval_steps=interval_steps),
         exchange=board.exchange("a", "a"),
         teachers=[],
         site="a",
@@ -75,6 +75,16 @@ def rank_main(rank: int, root: Path) -> None:
             found = torch.cat([full_tensor(each).detach().flatten() for each in model.parameters()])
             assert found.tolist() == pytest.approx([18] * 20, abs=0.1), (number, found)
             assert (folder / REPLACED_MODEL_FILE).exists()
+            codistiller.close()
+            (folder := folder / "after an exchange").mkdir(exist_ok=True)
+            model, codistiller, update = launch(wrap, MemoryBoard(), folder, interval_steps=4)
+            for _ in range(4):
+                update(1)
+                codistiller.step()
+            update(4)
+            codistiller.finish()
+            assert full_tensor(model.bias).tolist() == pytest.approx([8] * 4, abs=0.1), number
+            assert not (folder / REPLACED_MODEL_FILE).exists(), number
             codistiller.close()
         dist.barrier()
     os._exit(0)

@@ -137,8 +137,9 @@ class FirstContribution:
                 self._relaunch()
             self._rejoining.greet(has_steps=False, has_saved_steps=False, has_finished=False)
         if (first := self.first_update) is not None:
-            is_rolled_back = origin.checkpoint is not None and saved is None
-            if is_new := not is_rolled_back and resuming.includes_published(saved, own.metadata):
+            # After a rollback, and in a later stage, the global model is far from the script's initial weights.
+            is_outdated = saved is None and (origin.checkpoint is not None or member.config.stage > 1)
+            if is_new := not is_outdated and resuming.includes_published(saved, own.metadata):
                 member.unpublished = first.after(member.unpublished, member.owners)
             self.has_dropped_first = not is_new
         self._saved = self._published = self.first_update = None

@@ -54,6 +54,7 @@ class Replica:
         self.trained = TrainedWeights(part, self.ranks.world_size, is_read=is_read)
         self.observer.before_load = self.trained.keep
         self.observer.after_optimizer = self.trained.after_optimizer
+        self.observer.note_update = self.trained.note_update
         self.state = MemberStateDict(context, weights, owners)
 
     def checksum(self) -> torch.Tensor:

@@ -50,10 +50,14 @@ class TrainedWeights:
         self._is_trained, self._is_last = True, is_last
         self.renew()
 
+    def note_update(self) -> None:
+        """The copy may lack an update, so it has to be renewed before a load."""
+        self._is_outdated = self._is_trained
+
     def after_optimizer(self, is_repeated: bool) -> None:
         """On every rank, after an optimizer's step, which `is_repeated` if it is not the first update since `step`. In an
         ordinary loop, `after_step` follows, so no copy is made here."""
-        self._is_outdated = self._is_trained
+        self.note_update()
         if self._is_small and (is_repeated or self._is_last):
             self.renew()
 
