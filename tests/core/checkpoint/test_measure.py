@@ -91,6 +91,12 @@ def test_tensors_that_are_summed_together_have_the_checksums_of_the_format() -> 
     assert checksum_each(tensors) == [*map(checksum_tensor, tensors)] == expected
 
 
+def test_a_checksum_takes_a_weight_as_the_script_has_it_and_leaves_it_resizable() -> None:
+    weight = torch.ones(2, 2, dtype=torch.bfloat16)
+    assert checksum_tensor(weight[:1, 0]) == checksum_tensor(torch.ones(1, dtype=torch.bfloat16))
+    assert checksum_tensor(weight) and weight.untyped_storage().resizable()
+
+
 def test_the_checksums_of_parts_add_up_to_that_of_the_whole() -> None:
     whole = torch.randn(5000)
     parts = checksum_tensor(whole[:768]) + checksum_tensor(whole[768:], first_byte=3072)
