@@ -84,7 +84,8 @@ class SimulatedCodistiller(Codistiller):
             self._note_weights()
 
     def _note_weights(self) -> None:
-        if not self.has_global_model:  # a script may have loaded weights since it joined
+        # A script may have loaded weights since it joined, unless its mode replaces them by a common start.
+        if not self._collaboration.writes_weights:
             self._first_weights = self._fingerprint_weights()
 
     def loss(
@@ -118,6 +119,8 @@ class SimulatedCodistiller(Codistiller):
         step, planned_steps = self.num_steps, self._planned_steps()
         interval_steps = planned_steps / _NUM_TEST_POINTS or max(10, step // 10)
         if step < self._tested_step + interval_steps or step == planned_steps:
+            return
+        if self._collaboration.has_mixed(step) is False:  # the point follows the next round
             return
         model, student = self.context.model, self.context.teachers.student
         # A real site makes no such call, so it takes no time.
