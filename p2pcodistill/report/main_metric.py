@@ -19,13 +19,14 @@ _IS_HIGHER_BETTER = (
     | dict.fromkeys(
         ("brier", "cer", "deviance", "ece", "err", "error", "logloss", "mae", "mape", "mse"), False
     )
-    | dict.fromkeys(("nll", "perplexity", "ppl", "wer"), False)
+    | dict.fromkeys(("bits", "bpb", "bpc", "entropy", "nll", "perplexity", "ppl", "wer"), False)
+    | dict.fromkeys(("fid", "fnr", "fpr", "msle", "rmsle", "smape"), False)
 )
 
 
 def is_higher_better(metric: str) -> bool | None:
     """By the words of the name, so that `top1_accuracy` is a score, and `dice_loss` a loss. None if none is known."""
-    words = re.findall(r"[a-z0-9]+", metric.lower())
+    words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z]{2})(?=[A-Z][a-z])", "_", metric).lower())
     found = [_IS_HIGHER_BETTER[word] for word in ("_".join(words), *words) if word in _IS_HIGHER_BETTER]
     return all(found) if found else None
 

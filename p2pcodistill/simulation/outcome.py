@@ -46,6 +46,7 @@ from p2pcodistill.simulation.processes.clocks import put_right
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import ArmComparison, compare, markdown
+from p2pcodistill.simulation.report.handicaps import handicap_lines
 from p2pcodistill.simulation.report.screen import more_seeds_line, screen_of_arms, screen_of_graphs
 from p2pcodistill.simulation.report.stalls import stall_lines
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
@@ -98,7 +99,7 @@ def report(
     arms = evaluated(scenario, results, folder)
     missing, trials = unfinished(scenario, results), describe_choice(folder)
     remarks = [*describe_changes(folder), *_describe_burn_ins(scenario), *duplicate_notes(scenario)]
-    remarks += stall_lines(arms)
+    remarks += [*stall_lines(arms), *(handicap_lines(arms) if scenario.has_script else ())]
     asked = scenario.report.metric
     order, unknown = find_metric(asked, arms) if asked else None, []
     if asked and order is None:

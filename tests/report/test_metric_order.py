@@ -158,3 +158,4 @@ def test_only_a_site_with_validation_examples_is_advised_to_change_its_metric(is
 def test_the_words_of_a_name_give_its_direction() -> None:
     names = "top1_accuracy", "val/AUC", "dice_loss", "error_rate", "bits_per_byte", "power"
     assert [*map(is_higher_better, names)] == [True, True, False, False, False, None]
+    assert {*map(is_higher_better, ("cross_entropy", "eval_bits_per_byte", "testLoss", "FID"))} == {False}

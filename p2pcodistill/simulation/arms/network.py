@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import networkx as nx
 
@@ -60,12 +60,20 @@ class Network:
     def __init__(self, scenario: ScenarioConfig, topology: Topology) -> None:
         self._scenario, self._topology = scenario, topology
         self._shape, self._cap_mbit = shapes_by_ends(scenario, topology), scenario.upload_caps_mbit()
+        self._uplinks_mbit = {
+            site.name: site.max_upload_mbit
+            for site in scenario.sites
+            if site.max_upload_mbit and scenario.has_script
+        }
+        self._last_all_reduce_s = lru_cache(maxsize=1)(self.all_reduce_s)  # it searches a path for each site
 
-    def transfer_s(self, sender: str, receiver: str, num_bytes: int) -> float:
-        """Seconds until `num_bytes` from one site are at another: the link's delay, then its bandwidth or upload cap."""
+    def transfer_s(self, sender: str, receiver: str, num_bytes: int, num_receivers: int = 1) -> float:
+        """Seconds until `num_bytes` from one site are at another: the link's delay, then its bandwidth or upload cap. With
+        a script, the sender's own cap also applies, and is shared by its `num_receivers`."""
         shape = self._shape(sender, receiver)
-        rates_mbit = (shape.bandwidth_mbit, self._cap_mbit(sender, receiver))
-        slowest_mbit = min((rate for rate in rates_mbit if rate is not None), default=math.inf)
+        uplink_mbit = self._uplinks_mbit.get(sender, math.inf) / num_receivers
+        rates_mbit = (shape.bandwidth_mbit, self._cap_mbit(sender, receiver), uplink_mbit)
+        slowest_mbit = min(rate for rate in rates_mbit if rate is not None)
         return shape.delay_s + num_bytes / (BYTES_PER_MBIT * slowest_mbit)
 
     @cached_property
@@ -91,7 +99,7 @@ class Network:
         """Charge a ring all-reduce, which starts when the slowest participant is ready."""
         wait_for_each_other(participants)
         count_all_reduce(participants, total_bytes)
-        duration_s = self.all_reduce_s([each.name for each in participants], total_bytes)
+        duration_s = self._last_all_reduce_s(tuple(each.name for each in participants), total_bytes)
         for each in participants:
             each.now_s += duration_s
 
@@ -109,10 +117,11 @@ class Network:
         """
         ready_s = {name: each.now_s for name, each in participants.items()}
         for name, size in sizes_bytes.items():
-            for student in filter(participants.__contains__, self._topology.students_of(name)):
-                if is_chain(name) or name in sources[student]:
-                    participants[name].send(size, participants[student])
+            students = filter(participants.__contains__, self._topology.students_of(name))
+            receivers = [student for student in students if is_chain(name) or name in sources[student]]
+            for student in receivers:
+                participants[name].send(size, participants[student])
                 if name in sources[student]:
-                    arrival_s = ready_s[name] + self.transfer_s(name, student, size)
+                    arrival_s = ready_s[name] + self.transfer_s(name, student, size, len(receivers))
                     for end in (participants[name], participants[student]):
                         end.now_s = max(end.now_s, arrival_s)

@@ -23,7 +23,7 @@ from p2pcodistill.simulation.virtual.lockstep.site import LockstepSite
 
 _REPLICAS_DIFFER = (
     "the sites of synchronous SGD have made different updates, so they no longer have the same model: give them the same "
-    "learning rate schedule, and the same number of backward passes for each update"
+    "learning rate schedule and the same number of backward passes for each update, and load no weights after join"
 )
 
 

@@ -136,12 +136,19 @@ class WeightMixing(_LockstepMode):
                 LocalPlan(self._progress.length(step), self._weight, self._loaded)
             )
             self._schedule_round()
-        share = self._progress.known_share(step)
-        position = step if share is None or self._shortest_steps is None else share * self._shortest_steps
-        if is_last or position + _ROUNDING_STEPS >= self._next_position:
-            self._mix_remainder()
+            while step > 1 and self._next_position < self._position() - _ROUNDING_STEPS:
+                self._schedule_round()  # the script has resumed from a checkpoint
+        # With a token budget, one long batch may pass several rounds, which the other sites count.
+        while self._next_position <= self._position() + _ROUNDING_STEPS:
+            self._mix()
             self._schedule_round()
+        if is_last:
+            self._mix_remainder()
         return 0.0
+
+    def _position(self) -> float:
+        share = self._progress.known_share(self._step)
+        return self._step if share is None or self._shortest_steps is None else share * self._shortest_steps
 
     def _schedule_round(self) -> None:
         last = self._next_position
@@ -156,8 +163,12 @@ class WeightMixing(_LockstepMode):
 
     def _mix_remainder(self) -> bool:
         """Take part in a round if there have been steps since the last one, and return whether there were."""
-        if self._step == self._mixed_step or self.stop_requested:
+        return self._step != self._mixed_step and self._mix()
+
+    def _mix(self) -> bool:
+        if self.stop_requested:
             return False
+        self._part.check_frozen()  # weights that were frozen in `join` may be no part of X
         self._mixed_step = self._step
         with self._part.opened():
             tensors = vectors.continuous(vectors.tensors_of(self._part).values())
@@ -186,7 +197,8 @@ class GradientMixing(_LockstepMode):
     def __init__(self, settings: Settings, collective: Collective) -> None:
         super().__init__(settings, collective)
         self._hooks: dict[Tensor, RemovableHandle] = {}
-        self._is_queued = False
+        self._is_queued = self._has_averaged = False
+        self._first_checksum: int | None = None
 
     def poll(self) -> None:
         """See `_LockstepMode`."""
@@ -196,8 +208,21 @@ class GradientMixing(_LockstepMode):
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """See `Collaboration`."""
         self._is_queued = False  # a backward pass that fails runs no callback
+        self._part.check_frozen()  # weights that were frozen in `join` may be no part of X
+        if not (self._has_averaged or self.stop_requested):
+            self._require_no_update()
         self._watch_gradients()
         return 0.0
+
+    def _require_no_update(self) -> None:
+        """Without a backward pass, each site would train alone under the name of synchronous SGD."""
+        checksum = _checksum_of(vectors.continuous(vectors.tensors_of(self._part).values()))
+        if self._first_checksum not in (None, checksum):
+            raise ConfigError(
+                "synchronous SGD averages the gradients of backward(), but the script updates its weights without that "
+                "call: call it on the loss, or choose the arm fedavg"
+            )
+        self._first_checksum = checksum
 
     def before_finish(self) -> None:
         """Later training, such as fine-tuning, is the site's own."""
@@ -222,7 +247,7 @@ class GradientMixing(_LockstepMode):
             _after_backward(lambda: _after_backward(self._average))
 
     def _average(self) -> None:
-        self._is_queued = False
+        self._is_queued, self._has_averaged = False, True
         tensors = vectors.continuous(vectors.tensors_of(self._part).values())
         trained = [each for each in tensors if each.requires_grad]
         # Through `data`, the write does not invalidate a graph that the script has retained.
@@ -237,10 +262,8 @@ class GradientMixing(_LockstepMode):
         )
         parts = [*gradients, *buffers, is_used]
         request = vectors.flatten(parts)
-        samples = (each.detach().reshape(-1)[:_NUM_CHECKED] for each in (*trained[:1], *trained[-1:]))
-        checksum = zlib.crc32(b"".join(map(vectors.raw_bytes, samples)))
         mixed = self._request(
-            request._replace(num_bytes=request.num_bytes - is_used.nbytes, checksum=checksum)
+            request._replace(num_bytes=request.num_bytes - is_used.nbytes, checksum=_checksum_of(tensors))
         )
         vectors.unflatten(mixed, request.dtype, parts)
         # As with DDP's `find_unused_parameters`, a weight that no site has used gets no gradient.
@@ -249,6 +272,12 @@ class GradientMixing(_LockstepMode):
                 each.grad = gradient
             elif each.grad is not None and each.grad.is_sparse:
                 each.grad = gradient.to_sparse(each.grad.sparse_dim())
+
+
+def _checksum_of(tensors: Sequence[Tensor]) -> int:
+    trained = [each for each in tensors if each.requires_grad]
+    samples = (each.detach().reshape(-1)[:_NUM_CHECKED] for each in (*trained[:1], *trained[-1:]))
+    return zlib.crc32(b"".join(map(vectors.raw_bytes, samples)))
 
 
 def _after_backward(callback: Callable[[], None]) -> None:

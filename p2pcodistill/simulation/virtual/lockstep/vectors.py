@@ -32,8 +32,9 @@ def layout_of(part: ModelPart) -> str:
 
 
 def raw_bytes(tensor: Tensor) -> bytes:
-    """The values of a tensor of any dtype."""
-    return tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+    """The values of a tensor of any dtype. NumPy only sees a copy, since its view forbids resizing a tensor."""
+    copy = tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+    return copy.view(-1).view(torch.uint8).numpy().tobytes()
 
 
 def load_raw_bytes(tensor: Tensor, values: bytes) -> None:
