@@ -25,11 +25,15 @@ from p2pcodistill.simulation.virtual.lockstep.modes import lockstep_mode
 class OnlySite:
     """Answers its own collectives, and notes the steps of its rounds."""
 
-    def __init__(self, kind: str, *, num_tokens: int | None = None, interval_steps: int = 2) -> None:
+    def __init__(
+        self, kind: str, *, num_tokens: int | None = None, interval_steps: int = 2, min_rounds: int = 0
+    ) -> None:
         self.model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 1))
         self.round_steps: list[int] = []
         progress = TrainingProgress(num_tokens=num_tokens)
-        mode = lockstep_mode(Settings(kind, interval_steps, is_first=True), self._answer, progress, None)
+        mode = lockstep_mode(
+            Settings(kind, interval_steps, is_first=True, min_rounds=min_rounds), self._answer, progress, None
+        )
         self.codistiller = Codistiller(
             self.model,
             CodistillationConfig(),
@@ -114,11 +118,19 @@ def test_the_neighbours_of_a_site_share_its_uplink(tmp_path: Path) -> None:
 
 
 def test_the_summary_says_where_a_baseline_was_at_a_disadvantage() -> None:
-    def arm(kind: Any, num_rounds: int, *lengths: int) -> ArmResult:
-        sites = [SiteHistory(round_steps=[1] * num_rounds, num_steps=each, finished=True) for each in lengths]
-        return ArmResult(kind, kind, 0, dict(zip("ab", sites, strict=True)))
+    def synchronous(*lengths: int) -> ArmResult:
+        sites = [SiteHistory(num_steps=each, finished=True) for each in lengths]
+        return ArmResult("synchronous", "synchronous", 0, dict(zip("ab", sites, strict=True)))
 
-    ours = arm("codistilled", 20, 80, 90)
-    assert not handicap_lines([ours, arm("fedavg", 18, 80, 90), arm("synchronous", 80, 80, 80)])
-    rounds, lengths = handicap_lines([ours, arm("fedavg", 2, 80, 90), arm("synchronous", 80, 80, 90)])
-    assert "fedavg had only 2 rounds, and codistilled had 20" in rounds and "80 to 90 steps" in lengths
+    (line,) = handicap_lines([synchronous(80, 80), synchronous(80, 90)])
+    assert "80 to 90 steps" in line
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "rounds"), [(10, [4, 8, 10]), (15, [5, 10, 15]), (20, [6, 12, 18, 20])]
+)
+def test_a_short_run_shortens_its_interval_as_the_other_modes_do(num_steps: int, rounds: list[int]) -> None:
+    site = OnlySite("fedavg", num_tokens=num_steps, interval_steps=6, min_rounds=3)
+    for _ in range(num_steps):
+        site.step()
+    assert site.round_steps == rounds

@@ -136,7 +136,7 @@ class MetricModes:
                 and abs((again := self._validator.candidate_loss()) - own) > SAME_FIGURE * abs(own)
             ):
                 self._validator.warn(
-                    f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are evaluated partly by chance: "
+                    f"the validation gives one model {own:.5g} and {again:.5g}, so neighbours are ranked partly by chance: "
                     "let it read the same examples with the same masks or crops, like a loader without persistent_workers",
                     topic="repeat",
                 )

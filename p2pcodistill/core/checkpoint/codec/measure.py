@@ -157,7 +157,7 @@ def _sums_of_blocks(values_BE: Tensor) -> tuple[Tensor, Tensor]:
 def checksum_tensor(tensor: Tensor, first_byte: int = 0) -> int:
     """The same for one tensor."""
     if CopyStream().fits_one_piece([tensor]):
-        # It may be the script's own, with any stride along an axis of length one, and NumPy's view would forbid its resizing.
+        # It may be the script's own, with any stride on an axis of length one, and NumPy's view would forbid resizing it.
         tensor = tensor.detach().clone(memory_format=torch.contiguous_format)
     return checksum_each([tensor], first_byte=first_byte)[0]
 

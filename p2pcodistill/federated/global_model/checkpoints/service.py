@@ -97,7 +97,7 @@ class StartService(Service[NodeConfig, SiteState]):
         if not self._is_missing:
             return None
         if self._start is None:
-            return f"waits for the initial weights of {named(self._config.initial_weights_from)}"
+            return f"waits for the initial weights of {named(str(self._config.initial_weights_from))}"
         return (
             f"waits for a neighbour that serves the checkpoint {self._start}. Ask a member that has it to run its node "
             f"with global_model.serves_checkpoints = true, or copy the folder of that name into {self._store.folder}, "

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.faults import told
@@ -40,13 +41,16 @@ def run_in_lockstep(job: Job, scenario: ScenarioConfig, folder: Path, scripts: J
 
     step_times = StepTimes(of_arm.virtual, seed=job.seed)
     shared = LockstepResources(of_arm, job.run, scripts.cores, step_times, log, log_fault)
-    interval_steps = arm.interval_steps or of_arm.codistillation.exchange_interval_steps
+    config = of_arm.codistillation
+    interval_steps = arm.interval_steps or config.exchange_interval_steps
+    min_exchanges = config.min_exchanges if CHOSEN_PACE & config.model_fields_set else USUAL_MIN_EXCHANGES
+    min_rounds = 0 if arm.interval_steps else min_exchanges
     with scripts.running() as cleanup:
         sites = [LockstepSite(name, scripts.launches(name), shared) for name in names]
         for site in sites:
             cleanup.callback(site.close)
         for site in sites:
-            site.launch(Settings(arm.kind, interval_steps, is_first=site is sites[0]))
+            site.launch(Settings(arm.kind, interval_steps, is_first=site is sites[0], min_rounds=min_rounds))
         while sites := _advance_to_collective(sites, scripts):
             collectives.run(sites)
     scripts.require_results()

@@ -22,6 +22,8 @@ class Settings(NamedTuple):
     interval_steps: int
     is_first: bool
     """Whether all sites start from this site's weights."""
+    min_rounds: int = 0
+    """A run of a declared length shortens its interval to have this many rounds, as the other modes do."""
 
 
 class Start(NamedTuple):

@@ -15,7 +15,7 @@ from torch.utils.hooks import RemovableHandle
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.codistill.selection import Predictions
-from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS, CodistillationConfig
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.virtual.lockstep import vectors
@@ -151,9 +151,15 @@ class WeightMixing(_LockstepMode):
         return self._step if share is None or self._shortest_steps is None else share * self._shortest_steps
 
     def _schedule_round(self) -> None:
-        last = self._next_position
-        self._next_position += self._settings.interval_steps
+        last, interval, min_rounds = (
+            self._next_position,
+            self._settings.interval_steps,
+            self._settings.min_rounds,
+        )
         shortest = self._shortest_steps if self._progress.known_share(self._step) is not None else None
+        if shortest is not None and min_rounds:
+            interval = min(interval, max(MIN_INTERVAL_STEPS, int(shortest // min_rounds)))
+        self._next_position += interval
         if shortest is not None and last < shortest < self._next_position:
             self._next_position = shortest
 
