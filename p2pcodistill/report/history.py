@@ -216,7 +216,7 @@ class SiteHistory:
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():
                     pass
-                case StepsCounted():
+                case StepsCounted() | ProgressTested():
                     history._reach(event.step)
                 case TeacherSwapped():
                     history.num_teacher_swaps += 1

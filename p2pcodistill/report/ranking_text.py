@@ -114,7 +114,7 @@ def _footnotes(ranking: Mapping[str, Any], rows: Sequence[Row]) -> list[str]:
     if not ranking["has_same_sites"]:
         notes.append("The rows are means over different sites.")
     if any(row["test"] for row in rows):
-        notes.append("Test metrics decide nothing.")
+        notes.append("Test metrics do not enter the gain or the recommendation.")
     if any(row["sites_without_verdict"] and row["gain_ratio"] is not None for row in arms):
         notes.append("* Sites without a verdict count as unchanged.")
     if any(of["is_early"] for of in _ordered(rows)):

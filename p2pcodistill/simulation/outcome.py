@@ -26,7 +26,9 @@ from p2pcodistill.report.metric_order import (
     VAL_LOSS,
     ScriptMetric,
     find_metric,
+    order_of,
     other_order_lines,
+    rows_of,
     unknown_metric_line,
 )
 from p2pcodistill.report.model_files import file_lines
@@ -194,7 +196,8 @@ def report(
     else:
         shown, told = screen_of_arms(scenario, summary, comparison, is_complete=not missing)
     tables += shown
-    saved = _saved_lines(scenario, folder, advised) if scenario.has_script else []
+    first = rows_of(ranking)[0]["arm"] if ranking and order_of(ranking) else None
+    saved = _saved_lines(scenario, folder, advised or first) if scenario.has_script else []
     notes = [*missing, *remarks, *told, *best, *other_order, *convergence_of_arms(arms), *saved, *written]
     notes += unknown if is_partial else ()
     tell(tables, notes, out, stream, warnings=warnings, last_line=more_seeds_line(scenario, summary, folder))

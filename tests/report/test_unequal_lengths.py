@@ -11,6 +11,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.own_model.events import ProgressTested
 from p2pcodistill.report.arms import ArmResult, with_like_losses
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.learning_curves import learning_curves
@@ -128,3 +129,10 @@ def test_bytes_between_two_counts_of_the_node_go_by_the_steps() -> None:
     events += [TrafficMeasured(900, 0, {}, {}), TrainingEnded(40, True, 0.0, 40)]
     curve = mean_curve([history(enumerate(events))], is_joint=True)
     assert [point.num_bytes for point in curve] == [300, 500, 700, 900]
+
+
+def test_the_bytes_of_a_test_curve_go_by_its_own_steps() -> None:
+    events: list[Event] = [TrainingStarted(0, 40, 1000, 1, "cpu", "float32"), TrafficMeasured(100, 0, {}, {})]
+    events += [Evaluated(10, 1.0, 0.0), *(ProgressTested(step, {"f1": 0.5}) for step in (10, 20))]
+    tested = history(enumerate([*events, TrafficMeasured(900, 0, {}, {})])).of_metric("f1", is_test=True)
+    assert [point.num_bytes for point in mean_curve([tested])] == [500, 900]

@@ -56,7 +56,7 @@ def test_an_unknown_metric_is_corrected_without_training_again(monkeypatch: pyte
         report(load_scenario(RUN / "scenario.toml"), RUN, io.StringIO())
     output = resumed("accuracy")
     assert " ".join(output.split()) == Naming("fedavg 0.8000", "alone 0.4000", "recommends no deployment")
-    assert "p2pcodistill node" not in output
+    assert "p2pcodistill node" not in output and "fedavg-seed0" in output and "alone-seed0" not in output
     assert points(RUN / "accuracy-over-rounds.csv") == [
         ("alone", 0, 0.4),
         ("fedavg", 1, 0.3),

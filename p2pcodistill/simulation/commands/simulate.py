@@ -182,7 +182,7 @@ def add_simulate(commands: Commands) -> None:
         nargs="+",
         action="extend",
         choices=NAMES,
-        help=f"run only these arms: any of {', '.join(NAMES)}",
+        help=f"run only these arms: any of {', '.join(NAMES)}; gossip-averaging is D-PSGD",
     )
     script.add_argument(
         "--site",

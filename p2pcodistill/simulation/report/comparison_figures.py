@@ -141,7 +141,12 @@ def loss_curves(
         over, axis_label = _CLOCKS[is_virtual] if axis == "seconds" else (axis, _LABELS[axis])
         axes.set_xlabel(axis_label)
         if any(point.follows_gap for line in means.values() for point in line[1:]):
-            axes.set_title("faint: too few evaluations to tell", loc="right", fontsize=9, fontweight="normal")
+            axes.set_title(
+                "faint: interpolated between distant evaluations",
+                loc="right",
+                fontsize=9,
+                fontweight="normal",
+            )
         name = "held-out loss" if metric is None else metric_label or metric_in_words(metric)
         axes.set_ylabel(f"{name} ({loss_unit})" if metric is None else name)
         axes.set_title(f"{name[:1].upper()}{name[1:]} over {over}")

@@ -251,7 +251,8 @@ class AveragingSteps:
         if at > 2 * YOUNG_UNTIL * step:
             self._validator.warn(
                 f"this site gave up its weights for worse ones of {named(name)} at step {at}, and training ended at "
-                f"step {step}, too soon to make up for that: give all sites the same seed or pretrained model",
+                f"step {step}, too soon to make up for that: set the same seed at all sites right before building the "
+                "model, or load the same pretrained model",
             )
 
     # --- when a checkpoint is processed ---------------------------------------------------------------------------------
