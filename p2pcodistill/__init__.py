@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from p2pcodistill.results.loading import load_weights as load_weights
     from p2pcodistill.training.tasks.table.saved import load_table_model as load_table_model
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.core.config.codistillation",
