@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from helpers.patience import GENEROUS_S
+from helpers.patience import GENEROUS_S, while_working
 from helpers.ports import free_ports
 from helpers.tiny_models import save_encoder, write_rows
 from helpers.wording import Naming
@@ -40,6 +40,9 @@ async def test_a_job_and_a_script_sum_although_a_node_is_killed(sites, monkeypat
     command = sys.executable, str(SCRIPT), str(sites.folder), "1"
     job = [await asyncio.create_subprocess_exec(*command, env=environment | {"RANK": rank}) for rank in "01"]
     await berlin.until("sum-awaited")
+    async with while_working():  # the screen follows the event log with a delay
+        while "waits for tokyo" not in (sites.folder / "berlin.log").read_text():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
     berlin.kill()
     await berlin.wait()
     await berlin.start()

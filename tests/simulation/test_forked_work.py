@@ -25,7 +25,7 @@ def test_the_charge_does_not_depend_on_how_the_loop_calls_its_model(
     else:
         model = nn.Sequential(nn.Conv2d(3, 16, 3), nn.Conv2d(16, 16, 3), nn.Flatten(), nn.Linear(256, 2))
         batch = torch.randn(4, 3, 8, 8)
-    stopwatch: Any = SimpleNamespace(activity="training")
+    stopwatch: Any = SimpleNamespace(activity="training", is_paused=False)
     charged: list[float] = []
     meter = WorkMeter(stopwatch, lambda _activity, num_passes: charged.append(num_passes))
     (model.forward if calls_parts else model)(batch)
@@ -41,7 +41,7 @@ def test_a_trace_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
     for hooks in ("pre_hooks", "hooks", "hooks_always_called", "hooks_with_kwargs"):
         monkeypatch.setattr(nn.modules.module, f"_global_forward_{hooks}", OrderedDict())
     model, batch = nn.Sequential(nn.Linear(3, 2)), torch.ones(4, 3)
-    stopwatch: Any = SimpleNamespace(activity="training")
+    stopwatch: Any = SimpleNamespace(activity="training", is_paused=False)
     charged: list[float] = []
     meter = WorkMeter(stopwatch, lambda _activity, num_passes: charged.append(num_passes))
     torch.jit._trace.trace(model, batch, check_trace=False)

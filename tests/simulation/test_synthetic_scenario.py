@@ -305,5 +305,5 @@ def test_the_log_of_a_site_with_a_wrong_clock_has_wrong_times(run: Run, tmp_path
 
 
 def test_a_fault_that_never_came_fails_the_run(run: Run, tmp_path: Path) -> None:
-    with pytest.raises(GroupError, match="'kill' of 3 never"):
+    with pytest.raises(GroupError, match="'kill' of site 3 never"):
         run(tmp_path, table(faults=[{"kind": "kill", "sites": ["3"], "at_step": 4000}]))

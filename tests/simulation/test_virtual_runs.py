@@ -351,7 +351,7 @@ def test_sites_join_leave_and_slow_down() -> None:
 
 def test_a_fault_that_never_happens_is_an_error() -> None:
     faults = (FaultConfig(kind="kill", sites=("1",), at_s=10_000.0),)
-    with pytest.raises(GroupError, match="'kill' of 1 never"):
+    with pytest.raises(GroupError, match="'kill' of site 1 never"):
         make_run("ring:4", faults=faults).run(100.0)
 
 
