@@ -48,10 +48,10 @@ from p2pcodistill.simulation.processes.clocks import put_right
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import ArmComparison, compare, markdown
-from p2pcodistill.simulation.report.handicaps import handicap_lines
 from p2pcodistill.simulation.report.screen import more_seeds_line, screen_of_arms, screen_of_graphs
 from p2pcodistill.simulation.report.stalls import stall_lines
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
+from p2pcodistill.simulation.report.unequal_lengths import unequal_length_lines
 from p2pcodistill.simulation.run_record import describe_changes, read_run_record
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.duplicates import duplicate_notes
@@ -101,7 +101,7 @@ def report(
     arms = evaluated(scenario, results, folder)
     missing, trials = unfinished(scenario, results), describe_choice(folder)
     remarks = [*describe_changes(folder), *_describe_burn_ins(scenario), *duplicate_notes(scenario)]
-    remarks += [*stall_lines(arms), *(handicap_lines(arms) if scenario.has_script else ())]
+    remarks += [*stall_lines(arms), *(unequal_length_lines(arms) if scenario.has_script else ())]
     asked = scenario.report.metric
     order, unknown = find_metric(asked, arms) if asked else None, []
     if asked and order is None:

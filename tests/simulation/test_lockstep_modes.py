@@ -16,7 +16,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.arms.network import Network, Participant
-from p2pcodistill.simulation.report.handicaps import handicap_lines
+from p2pcodistill.simulation.report.unequal_lengths import unequal_length_lines
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual.lockstep.messages import LocalPlan, Mix, Settings, decode_request
 from p2pcodistill.simulation.virtual.lockstep.modes import lockstep_mode
@@ -117,12 +117,12 @@ def test_the_neighbours_of_a_site_share_its_uplink(tmp_path: Path) -> None:
     assert sites["b"].now_s == pytest.approx(3)
 
 
-def test_the_summary_says_where_a_baseline_was_at_a_disadvantage() -> None:
+def test_the_summary_names_unequal_lengths_of_synchronous_sites() -> None:
     def synchronous(*lengths: int) -> ArmResult:
         sites = [SiteHistory(num_steps=each, finished=True) for each in lengths]
         return ArmResult("synchronous", "synchronous", 0, dict(zip("ab", sites, strict=True)))
 
-    (line,) = handicap_lines([synchronous(80, 80), synchronous(80, 90)])
+    (line,) = unequal_length_lines([synchronous(80, 80), synchronous(80, 90)])
     assert "80 to 90 steps" in line
 
 

@@ -1,4 +1,4 @@
-"""Says where a script's textbook baselines ran at a disadvantage, which their rows in the table do not show."""
+"""Says if the sites of a synchronous arm differed in length, so that its row does not stand for pooled training."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from p2pcodistill.report.arms import ArmResult
 
 
-def handicap_lines(arms: Sequence[ArmResult]) -> list[str]:
+def unequal_length_lines(arms: Sequence[ArmResult]) -> list[str]:
     """One line for each synchronous arm whose sites have ended after different numbers of steps."""
     lines = {}
     for arm in arms:
